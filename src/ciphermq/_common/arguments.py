@@ -1,8 +1,8 @@
 """Checks the arguments of public calls, before the call changes any state.
 
 Each function takes the argument's name and its value. It returns the value to use, or raises a
-`UsageError` that names the argument. An error shows no text or bytes, which may be a payload that
-was given in the wrong place, except for text in place of a time.
+`UsageError` that names the argument. The error never quotes text or bytes, because they may be a
+payload that was passed in the wrong place. The exception is text that was passed as a duration.
 """
 
 from __future__ import annotations
@@ -19,15 +19,19 @@ from uuid import UUID
 from ciphermq.errors import UsageError
 
 _LONGEST_NAME: Final = 1024
-"""Characters. The broker has lower limits, and explains them. This one keeps a request, and a
-refusal that quotes its names, within a frame."""
+"""The longest name, in characters. The broker has lower limits and explains them when it refuses a
+name. This limit only ensures that a request, and a refusal that quotes its names, fit in a frame.
+"""
 
 _LARGEST: Final = (1 << 63) - 1
 """The largest integer that frames and databases hold."""
 
 
 def wrong(argument: str, expected: str, value: object, *, quote: bool = False) -> UsageError:
-    """The error for an argument that is not what is `expected`. `quote`: show text too."""
+    """Return the error for an argument whose value is not what was `expected`.
+
+    The message shows a text value only if `quote` is true.
+    """
     is_small = isinstance(value, int) and abs(value) <= _LARGEST
     is_shown = value is None or is_small or isinstance(value, float | str if quote else float)
     given = f"{value!r:.40}" if is_shown else f"this {type(value).__name__}"
@@ -35,7 +39,7 @@ def wrong(argument: str, expected: str, value: object, *, quote: bool = False) -
 
 
 def text(argument: str, value: object) -> str:
-    """Text that UTF-8 can encode. A UUID, or an enumeration's member with text, stands for it."""
+    """Return `value` as text that UTF-8 can encode. A UUID or a text-valued enum is converted."""
     if type(value) is not str:
         value = value.value if isinstance(value, Enum) else value
         if not isinstance(value, str | UUID):
@@ -49,7 +53,7 @@ def text(argument: str, value: object) -> str:
 
 
 def name(argument: str, value: object) -> str:
-    """The name of a client, queue, exchange or consumer, or a routing key."""
+    """Check the name of a client, queue, exchange or consumer, or a routing key."""
     checked = text(argument, value)
     if len(checked) > _LONGEST_NAME:
         raise UsageError(f"`{argument}` has {len(checked)} characters, too many for a name")
@@ -57,7 +61,7 @@ def name(argument: str, value: object) -> str:
 
 
 def names(argument: str, value: Any) -> list[str]:
-    """One name, or several."""
+    """Check one name or an iterable of names, and return them as a list."""
     if isinstance(value, str):
         return [name(argument, value)]
     if not isinstance(value, Iterable) or isinstance(value, bytes):
@@ -66,7 +70,10 @@ def names(argument: str, value: Any) -> list[str]:
 
 
 def count(argument: str, value: object, least: int = 0) -> int:
-    """A whole number from `least` on. ``1e6`` is one, and infinity stands for the largest."""
+    """Return `value` as a whole number of at least `least`.
+
+    A float such as ``1e6`` is accepted. Infinity and larger numbers are capped at `_LARGEST`.
+    """
     if isinstance(value, float) and (value.is_integer() or value == math.inf):
         value = int(min(value, _LARGEST))
     if not isinstance(value, (int, SupportsIndex)) or int(value) < least:
@@ -75,14 +82,14 @@ def count(argument: str, value: object, least: int = 0) -> int:
 
 
 def size(argument: str, value: object, least: int = 0) -> int:
-    """A bound in bytes. A fraction, as in ``0.1 * 2**20``, is rounded down."""
+    """Return `value` as a number of bytes. A fraction, as in ``0.1 * 2**20``, is rounded down."""
     if isinstance(value, float) and math.isfinite(value):
         value = math.floor(value)
     return count(argument, value, least)
 
 
 def seconds(argument: str, value: object) -> float:
-    """A duration in seconds. The caller checks the bounds, since a timeout may have none."""
+    """Return `value` as seconds. The caller checks the range, because some timeouts allow any."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     try:
@@ -94,19 +101,19 @@ def seconds(argument: str, value: object) -> float:
 
 
 def optional_seconds(argument: str, value: object) -> float | None:
-    """A duration in seconds, or None."""
+    """Return `value` as seconds, or None if it is None."""
     return None if value is None else seconds(argument, value)
 
 
 def flag(argument: str, value: object) -> bool:
-    """True or False. Text is refused, since ``"false"`` would count as true."""
+    """Return `value` as a bool. Text is refused, because ``"false"`` would count as true."""
     if not isinstance(value, int):
         raise wrong(argument, "True or False", value)
     return bool(value)
 
 
 def path(argument: str, value: Any) -> Path:
-    """The path of a file or a directory."""
+    """Return `value` as the path of a file or a directory."""
     try:
         if b"\0" not in os.fsencode(checked := Path(value)):
             return checked
@@ -116,13 +123,17 @@ def path(argument: str, value: Any) -> Path:
 
 
 def callback(argument: str, value: object) -> None:
-    """A function, or None."""
+    """Check that `value` is callable or None."""
     if value is not None and not callable(value):
         raise wrong(argument, "a function", value)
 
 
 def messages(argument: str, value: object, *, asynchronous: bool = False) -> None:
-    """Several messages. Text and mappings are iterable too, but as letters and as keys."""
+    """Check that `value` is an iterable of messages.
+
+    Text, bytes and mappings are refused, because iterating over them yields characters, numbers or
+    keys.
+    """
     is_iterable = isinstance(value, Iterable) or hasattr(value, "__getitem__")
     if isinstance(value, str | bytes | bytearray | memoryview | Mapping):
         error = wrong(argument, "a list or an iterator of payloads", value)

@@ -1,6 +1,6 @@
 """Restarts background work that an unexpected error has ended.
 
-Nobody awaits such work, so its program would go on without it, and nothing would say so.
+Nobody awaits background work. Without this module, a program would silently go on without it.
 """
 
 from __future__ import annotations
@@ -16,19 +16,21 @@ Arguments = TypeVarTuple("Arguments")
 
 _FIRST_PAUSE: Final = 0.1
 _LONGEST_PAUSE: Final = 60.0
-"""Seconds before a restart. The pause doubles, so that a lasting fault doesn't fill the log."""
+"""The longest pause before a restart, in seconds. The pause doubles after each failure, so that a
+lasting fault doesn't fill the log."""
 
 _log = get_logger("tasks")
 
 
 async def restarting(work: Callable[[*Arguments], Awaitable[object]], *args: *Arguments) -> None:
-    """Run `work` until it returns or is cancelled. After an error, log that and run it again."""
+    """Run `work` until it returns or is cancelled. If it raises, log the error and run it again."""
     pause = _FIRST_PAUSE
     while True:
         try:
             await work(*args)
         except Exception as error:
-            # The clean-up after a cancellation may have raised this error in its place.
+            # If the task is being cancelled, its clean-up may have raised this error in place of
+            # `CancelledError`. The work must then end, not restart.
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise
             _report(work, error)

@@ -1,7 +1,7 @@
-"""The random choices that guard no secret: jitter and ids.
+"""Sources of randomness for jitter and ids, which need not be secret.
 
-A simulation replaces the two names with seeded generators. So nothing may come from here that an
-attacker must not guess: keys, nonces, salts, login tokens, the names of reply queues and of
+A simulation replaces `jitter` and `ids` with seeded generators. So never use them for anything that
+an attacker must not guess. Keys, nonces, salts, login tokens, the names of reply queues and of
 temporary files, and the journal's secret come from `secrets` or `os.urandom`.
 """
 
@@ -10,8 +10,9 @@ from __future__ import annotations
 import random
 
 jitter: random.Random = random.SystemRandom()
-"""Spreads clients over time and over servers. It has no state that forked children would share."""
+"""Randomness that spreads clients over time and over servers. `SystemRandom` has no state, so
+forked children don't repeat each other's choices."""
 
 ids: random.Random = random.SystemRandom()
-"""Ids of batches, large payloads and receivers. They must only be unique: the broker and the Inbox
-keep each client's ids apart, and knowing one gives no right."""
+"""Randomness for the ids of batches, large payloads and receivers. These ids need only be unique:
+the broker and the Inbox keep each client's ids apart, and knowing an id grants no access."""

@@ -1,7 +1,7 @@
-"""Clocks: the time of day, which may be changed, one that never jumps, and another machine's.
+"""Clocks: the time of day, a steady clock that never jumps, and another machine's clock.
 
-The core reads every clock through `source`, so a simulation gives it another time by replacing that
-one name.
+The core reads every clock through `source`, so a simulation can control time by replacing that one
+name.
 """
 
 from __future__ import annotations
@@ -22,23 +22,26 @@ _STEADY: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def now_ms() -> int:
-    """The time in milliseconds since 1970, by the machine's clock, which may be set at any time."""
+    """Return milliseconds since 1970 by the machine's clock, which may jump when it is set."""
     return source.time_ns() // 1_000_000
 
 
 def from_source(given: Callable[[], float]) -> Callable[[], float]:
-    """The clock to use for an argument whose default is `time.time` or `time.monotonic`."""
+    """Return the clock `given`, mapping `time.time` and `time.monotonic` to those in `source`.
+
+    A default argument is bound at import, so it would otherwise bypass a simulation's clock.
+    """
     if given is time.time:
         return source.time
     return source.monotonic if given is time.monotonic else given
 
 
 class SteadyClock:
-    """Gives milliseconds since 1970, from the time of day at its start and a clock that nobody can
-    set.
+    """A clock in milliseconds since 1970 that starts at the time of day and then never jumps.
 
-    With the time of day alone, nothing would time out for an hour after the clock is set back by
-    one; after it is set forward, all unacknowledged deliveries would time out at once.
+    Timeouts can't use the time of day. If the system's clock were set back by an hour, nothing
+    would time out for an hour. If it were set forward, all unacknowledged deliveries would time out
+    at once.
     """
 
     def __init__(self) -> None:
@@ -49,11 +52,11 @@ class SteadyClock:
 
 
 class RetentionClock:
-    """Gives the time by which old records are deleted, in milliseconds since 1970.
+    """The clock that decides when old records are deleted, in milliseconds since 1970.
 
-    It is a `SteadyClock`, so a clock that is set forward deletes nothing early. It is never ahead
-    of the time of day either, which covers a clock that was ahead at the start and is then
-    corrected.
+    It returns the earlier of a `SteadyClock` and the time of day. The steady clock prevents early
+    deletion when the system's clock is set forward. The time of day prevents it when the system's
+    clock was ahead at the start and has been corrected since.
     """
 
     def __init__(self) -> None:
@@ -70,13 +73,13 @@ class RemoteClock:
     """
 
     def __init__(self, said_ms: int, machine: str) -> None:
-        """`machine` names the clock's owner in errors."""
+        """Start from the other machine's reading `said_ms`. Errors refer to it as `machine`."""
         self._offset_ms = said_ms - source.clock_gettime_ns(_STEADY) // 1_000_000
         self._machine = machine
 
     def check(self, now_ms: int) -> None:
-        """Raise `ClockWrong` when the other machine and this one, whose clock says `now_ms`, can't
-        both have the right time."""
+        """Raise `ClockWrong` if the other machine's clock is too far from ours, which says
+        `now_ms`."""
         skew_ms = self._offset_ms + source.clock_gettime_ns(_STEADY) // 1_000_000 - now_ms
         if abs(skew_ms) > limits.CLOCK_SKEW * 1000:
             ahead = "behind" if skew_ms > 0 else "ahead of"

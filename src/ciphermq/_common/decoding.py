@@ -1,4 +1,4 @@
-"""What the decoders of JSON, msgpack and TOML raise for bad input."""
+"""The exceptions that the decoders of JSON, msgpack and TOML raise for bad input."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from typing import Final
 import msgspec
 
 UNDECODABLE: Final = (msgspec.MsgspecError, ValueError, RecursionError)
-"""Catch these, and not only a decoder's own error: text that is not UTF-8 and a number of thousands
-of digits raise a plain `ValueError`, and deep nesting raises `RecursionError`, even in a member
-that is ignored."""
+"""The exceptions to catch around a decoder, whose own error class is not enough. Text that is not
+UTF-8, and a number with thousands of digits, raise a plain `ValueError`. Deep nesting raises
+`RecursionError`, even inside a member that is ignored."""

@@ -29,13 +29,17 @@ _INCOMPLETE: Final = ".ciphermq-incomplete"
 
 
 _incomplete: Final[set[Path]] = set()
-"""New directories that are not visible yet. A crash loses the whole directory, so its files are
-synced together at its end, which takes less than half of the time."""
+"""The directories that `new_directory` is still filling. A crash discards such a directory anyway,
+so its files are not synced one by one but together at the end, which takes less than half the time.
+"""
 
 
 def make_private_directory(path: Path) -> None:
-    """Make `path` and its missing parents, accessible to their owner only; keep existing ones as
-    they are. New ones are durable, or a power cut would take even their synced files along."""
+    """Create `path` and its missing parents, accessible only to their owner.
+
+    Existing directories are left as they are. The names of new directories are synced, because a
+    power cut could otherwise lose them together with the synced files inside.
+    """
     for directory in _missing(path):
         ownership.make_directory(directory, _PRIVATE_DIRECTORY)
         sync_name(directory)
@@ -51,12 +55,12 @@ def make_data_directory(path: Path) -> None:
 
 
 def _missing(path: Path) -> list[Path]:
-    """Those of `path` and its parents that don't exist, from the top down."""
+    """Return the missing directories among `path` and its parents, from the top down."""
     return [each for each in (*reversed(path.parents), path) if not each.exists()]
 
 
 def sync_name(path: Path) -> None:
-    """Make the name `path` durable, unless its directory can't be read."""
+    """Sync the directory entry of `path`. Do nothing if the parent directory is unreadable."""
     if _incomplete.isdisjoint(path.parents):
         with suppress(PermissionError):
             sync_directory(path.parent)
@@ -67,9 +71,10 @@ def write_file(
 ) -> None:
     """Write `data` so that a crash leaves the old file or the new one, never a part.
 
-    Without `replace` an existing file is an error (`FileExistsError`), even if it appears
-    meanwhile. The file has its mode from the start. Without `hand_over` it stays root's even in a
-    service's directory, see `ownership`.
+    Unless `replace` is true, an existing file raises `FileExistsError`, even one that appears
+    during the write. The file has its `mode` from the start. A file that root creates in a
+    service's directory is given to the directory's owner (see `ownership`), unless `hand_over` is
+    false.
     """
     temporary = _temporary_name(path)
     synced = _incomplete.isdisjoint(path.parents)
@@ -98,10 +103,11 @@ def _temporary_name(path: Path) -> Path:
 
 
 def remove_temporaries(directory: Path, pattern: str) -> None:
-    """Delete the copies that `write_file` has left in a crash, of the files that match `pattern`.
+    """Delete the temporary copies that a crashed `write_file` left of files matching `pattern`.
 
-    A secret would otherwise outlast its deletion or its encryption. The caller should hold the
-    writers' lock: a `write_file` that is under way fails, though it harms nothing.
+    Such a copy would keep a secret readable after the real file is deleted or encrypted. The caller
+    should hold the lock that writers take. Otherwise a concurrent `write_file` may fail, although
+    it damages nothing.
     """
     for each in list(directory.glob(f".{pattern}.{_TEMPORARY_PATTERN}")):
         each.unlink(missing_ok=True)
@@ -113,7 +119,8 @@ def writing(
 ) -> Iterator[None]:
     """Turn an `OSError` in the block, such as that of a full disk, into a `failure` about `path`.
 
-    Retries and clean-ups catch our own errors, and programs for earlier releases catch `OSError`.
+    The `failure` classes are both CipherMQ errors and `OSError`s. Retries and clean-ups catch the
+    former, and programs written for earlier releases catch the latter.
     """
     try:
         yield
@@ -127,11 +134,12 @@ def writing(
 
 @contextmanager
 def new_directory(path: Path) -> Iterator[Path]:
-    """Fill a new private directory, which appears at `path` complete when the block ends, or not at
-    all.
+    """Yield a temporary private directory to fill, and rename it to `path` when the block ends.
 
-    Raises `FileExistsError` if `path` exists and is not an empty directory. What killed processes
-    have left beside it is deleted.
+    So `path` appears complete or not at all.
+
+    Raises `FileExistsError` if `path` exists and is not an empty directory. Unfinished directories
+    that killed processes have left beside `path` are deleted.
     """
     remove_abandoned(path.parent, path.name)
     if path.is_dir() and not any(path.iterdir()):
@@ -145,7 +153,8 @@ def new_directory(path: Path) -> Iterator[Path]:
     synced = _incomplete.isdisjoint(path.parents)
     _incomplete.add(temporary)
     try:
-        with suppress(OSError):  # where a directory can't be locked, nothing is swept either
+        # If locking is unsupported, `remove_abandoned` can't lock or delete it either.
+        with suppress(OSError):
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield temporary
         if synced:
@@ -163,13 +172,16 @@ def new_directory(path: Path) -> Iterator[Path]:
 
 
 def is_incomplete(path: Path) -> bool:
-    """Whether `path` has the name of a directory that `new_directory` has not finished."""
+    """Return whether `path` is named like a directory that `new_directory` has not finished."""
     return path.match(f".*.{_TEMPORARY_PATTERN}")
 
 
 def remove_abandoned(parent: Path, target: str | None = None) -> None:
-    """Delete the unfinished directories in `parent` that no process is filling: they hold private
-    keys. Earlier releases did not mark theirs, so only those for the name `target` are known."""
+    """Delete the unfinished directories in `parent` that no process is filling any more.
+
+    They may hold private keys. Earlier releases did not put `_INCOMPLETE` in the names, so their
+    directories are recognised only if they were meant to become `target`.
+    """
     with suppress(OSError):
         for each in filter(is_incomplete, list(parent.iterdir())):
             name = each.name[1 : -_TEMPORARY_DIGITS - 1]
@@ -182,7 +194,7 @@ def _remove_unless_locked(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # The maker of an empty one may be about to lock it.
+        # An empty directory may be brand new, and its creator about to lock it. So it is kept.
         if os.fstat(descriptor).st_uid == os.geteuid() and any(directory.iterdir()):
             shutil.rmtree(directory)
     finally:
@@ -202,8 +214,10 @@ def _sync_all(directory: Path) -> None:
 
 
 def keep_out_of_git(directory: Path) -> None:
-    """Have Git ignore `directory`, which holds private keys: one ``git add .`` would publish them,
-    and no later commit undoes that."""
+    """Make Git ignore `directory`, which holds private keys.
+
+    Otherwise one ``git add .`` would publish the keys, and no later commit could undo that.
+    """
     write_file(directory / ".gitignore", _IGNORE_ALL, replace=True)
 
 
@@ -217,7 +231,7 @@ def sync_directory(path: Path) -> None:
 
 
 def is_at(path: Path, descriptor: int) -> bool:
-    """Whether `path` still names an open file, which may have been renamed or removed."""
+    """Return whether `path` still names the open file, which may have been renamed or removed."""
     try:
         return os.path.samestat(path.stat(), os.fstat(descriptor))
     except FileNotFoundError:
@@ -227,8 +241,8 @@ def is_at(path: Path, descriptor: int) -> bool:
 def read_private(path: Path, *, limit: int) -> bytes:
     """Read a secret file.
 
-    Raises `IdentityError` when it is missing or over `limit` bytes, or when its mode lets others
-    than its owner and the readers in its group read or change it.
+    Raises `IdentityError` if the file is missing or larger than `limit` bytes, or if its mode lets
+    its group write it or gives other users any access.
     """
     try:
         with path.open("rb") as file:
@@ -271,8 +285,8 @@ def claim(path: Path) -> int:
 def locked(path: Path) -> Iterator[None]:
     """Hold the lock file `path` (made when missing) against other processes and threads.
 
-    Waits for the lock: its holders only read and write a few small files. Raises `IdentityError` in
-    a directory that can't be written, such as a container's mounted secret.
+    This waits for the lock, because holders only read and write a few small files. Raises
+    `IdentityError` if the directory can't be written, as with a container's mounted secret.
     """
     try:
         with _no_fork:
@@ -307,15 +321,15 @@ def _wait_for_lock(descriptor: int) -> None:
 
 
 _lock_owners: dict[int, int] = {}
-"""The thread of each descriptor that `locked` has open."""
+"""For each lock descriptor that `locked` has open, the id of the thread that opened it."""
 _no_fork = threading.RLock()
 
 
 def _close_inherited_locks() -> None:
-    """Close the locks of threads that a forked child doesn't have.
+    """In a forked child, close the lock descriptors of the parent's other threads.
 
-    The child's copy of such a descriptor would hold the lock for as long as it lives, against
-    itself and every other process.
+    Those threads don't exist in the child, so nothing would close the child's copies. The child
+    would hold the locks for its whole life, and block itself and every other process.
     """
     for descriptor, thread in list(_lock_owners.items()):
         if thread != threading.get_ident():

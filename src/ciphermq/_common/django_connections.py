@@ -1,8 +1,9 @@
-"""Gives each call of a handler the care for connections that Django gives a request.
+"""Cleans up Django's database connections around each handler call, as around a request.
 
-Django closes a broken or old connection, and returns one to its pool, only around a request. A
-worker has none, so every message after a restart of the database would fail, and idle handler
-threads would keep the whole pool. Django is never imported here before the application has done so.
+Django closes broken or old connections, and returns connections to the pool, only at the start and
+end of a request. A worker has no requests. So every message after a restart of the database would
+fail, and idle handler threads would hold the whole pool. This module never imports Django before
+the application has done so.
 """
 
 from __future__ import annotations
@@ -17,14 +18,15 @@ T = TypeVar("T")
 
 
 def is_used() -> bool:
-    """Whether the application has imported Django's ORM."""
+    """Return whether the application has imported Django's ORM."""
     return "django.db" in sys.modules
 
 
 @contextmanager
 def as_in_request() -> Iterator[None]:
     """Close this thread's unusable and obsolete connections, before and after the block."""
-    # A transaction that is open now belongs to the caller of `run`, such as a TestCase.
+    # A transaction that is already open belongs to the code that runs the service, such as a
+    # TestCase. Its connection is left alone.
     callers = [each for each in of_this_thread() if _has_transaction(each)]
     _each_except(callers, _close_if_old)
     try:
@@ -40,13 +42,14 @@ async def as_in_async_request(call: Awaitable[T]) -> T:
         try:
             return await call
         finally:
-            # The thread is started only for a call that needs it.
+            # asgiref starts the thread only if the call has used it. Otherwise there is nothing to
+            # close.
             if context in asgiref.SyncToAsync.context_to_thread_executor:
                 await asgiref.sync_to_async(close_all)()
 
 
 def close_all() -> None:
-    """Close the connections of a thread that ends."""
+    """Close this thread's connections before it ends, except those inside an atomic block."""
     _each_except([it for it in of_this_thread() if it.in_atomic_block], lambda it: it.close())
 
 
@@ -57,7 +60,7 @@ def _has_transaction(connection: Any) -> bool:
 
 
 def _close_if_old(connection: Any) -> None:
-    connection.queries_log.clear()  # it grows with DEBUG
+    connection.queries_log.clear()  # with DEBUG on, Django records every query here
     connection.close_if_unusable_or_obsolete()
 
 
@@ -70,7 +73,7 @@ def _each_except(others: list[Any], step: Callable[[Any], object]) -> None:
 
 
 def of_this_thread() -> list[Any]:
-    """The connections that Django has made for this thread so far."""
+    """Return the connections that Django has created for this thread so far."""
     with suppress(Exception):  # Django is not used, or another thread is still importing it
         if sys.modules["django.conf"].settings.configured:
             connections = sys.modules["django.db"].connections

@@ -1,14 +1,15 @@
 """How the core finds its extensions without importing them.
 
-An extension is one folder of this package. Its ``extension.toml`` registers objects at the core's
-seams, with a table for each seam::
+An extension is one folder of this package. A seam is a place in the core where extensions can plug
+in. The extension's ``extension.toml`` has a table for each seam, which registers objects under
+keys::
 
     [commands]
     engine = "ciphermq.cluster.cli:group"
 
 The core defines each `Seam` beside the code that uses it, with the type that it expects. An object
-is imported when a setting, a command or a message first needs it, so an extension costs those who
-don't use it nothing. A deleted folder takes its registrations with it.
+is imported only when a setting, a command or a message first needs it, so an unused extension costs
+nothing. Deleting an extension's folder also removes its registrations.
 
 Only this package's own folders are read. Entry points would let any installed distribution put its
 code into a process that holds private keys.
@@ -46,8 +47,9 @@ class Seam(Generic[T]):
     def get(self, key: str, *, needed_by: str, extension: str) -> T:
         """Import and return the object under `key`.
 
-        Raises `NotInstalled` if there is none, or a package that it needs is missing. The message
-        names `needed_by`, which is a setting or a command, and the `extension` that has the key.
+        Raises `NotInstalled` if no object is registered, or if a package that it imports is
+        missing. The message names the setting or command `needed_by`, and the `extension` that
+        provides the key.
         """
         found = self.find(key, needed_by=needed_by)
         if found is None:
@@ -69,7 +71,7 @@ class Seam(Generic[T]):
 
 @cache
 def registrations() -> Mapping[str, Mapping[str, str]]:
-    """Return ``module:name`` by key by seam, for all extensions of this installation."""
+    """Return the registrations of all installed extensions, as ``{seam: {key: "module:name"}}``."""
     seams: dict[str, dict[str, str]] = {}
     for manifest in sorted(Path(__file__).parents[1].glob(f"*/{_MANIFEST}")):
         for seam, targets in tomllib.loads(manifest.read_text(encoding="utf-8")).items():

@@ -1,12 +1,12 @@
-"""Waiting in a process in which gevent or eventlet has replaced threads by greenlets.
+"""Event loops and polling for processes in which gevent or eventlet has patched threads.
 
-asyncio keeps the running loop for each thread of the operating system, and all greenlets share one
-such thread. So a loop in one greenlet seems to run in all of them: Django then refuses every query,
-and no second loop can start. The loop here takes asyncio's state with it whenever its greenlet is
-suspended.
+asyncio records the running loop per operating-system thread, and all greenlets share one such
+thread. So a loop in one greenlet seems to run in all of them: Django then refuses every query, and
+no second loop can start. The loop in this module therefore swaps asyncio's per-thread state out
+whenever its greenlet is suspended, and back in when it resumes.
 
-A real thread is no alternative, since the loop's code shares locks and futures with the
-application's greenlets, and the patched ones don't work reliably across threads.
+Running the loop in a real thread would not work. The loop's code shares locks and futures with the
+application's greenlets, and patched locks and futures are unreliable across real threads.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 def are_threads() -> bool:
-    """Whether `threading` starts greenlets in this process."""
+    """Return whether gevent or eventlet has patched `threading` to start greenlets."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
     return bool(
         (gevent and gevent.is_module_patched("threading"))
@@ -83,8 +83,12 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
 
 
 class _AsyncioState:
-    """What asyncio keeps for a thread: the loop's state while the loop is suspended, and the other
-    greenlets' state while it runs."""
+    """Saves and restores asyncio's per-thread state: running loop, current task and generator
+    hooks.
+
+    It holds the loop's state while the loop is suspended, and the other greenlets' state while the
+    loop runs.
+    """
 
     def __init__(self) -> None:
         self._saved: tuple[Any, Any, Any] = None, None, (None, None)
@@ -93,7 +97,8 @@ class _AsyncioState:
     def swap(self) -> None:
         loop = asyncio._get_running_loop()
         task = None if loop is None else asyncio.current_task(loop)
-        if loop is not None and task is not None:  # since Python 3.14 a thread has only one
+        # Since Python 3.14, the current task is per thread, not per loop.
+        if loop is not None and task is not None:
             asyncio._leave_task(loop, task)
         present = loop, task, sys.get_asyncgen_hooks()
         (next_loop, next_task, hooks), self._saved = self._saved, present
@@ -123,9 +128,10 @@ class _AsyncioState:
 
 
 class _SwitchTracer:
-    """Swaps the state when a callback of the loop blocks, on a lock or a log handler for example.
+    """Swaps asyncio's state when a loop callback blocks, for example on a lock or a log handler.
 
-    It is installed only while callbacks run, so the application's own switches cost nothing more.
+    The tracer is installed only while callbacks run, so it doesn't slow down the application's own
+    switches between greenlets.
     """
 
     def __init__(self, state: _AsyncioState) -> None:
@@ -147,7 +153,8 @@ class _SwitchTracer:
         if newer is self:
             greenlet.settrace(self._previous)
             return
-        # Other loops have added their tracers while this one was blocked.
+        # Other loops have installed their tracers while this loop was blocked. So unlink this
+        # tracer from the middle of the chain.
         while isinstance(newer, _SwitchTracer):
             if newer._previous is self:
                 newer._previous = self._previous

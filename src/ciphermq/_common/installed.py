@@ -22,7 +22,7 @@ _PACKAGES: Final = {
     "pydantic_settings": "pydantic-settings",
     "zmq": "pyzmq",
 }
-"""The names of packages that differ from those of their modules."""
+"""The package to install for each module whose name differs from its package's."""
 
 
 @contextmanager
@@ -55,13 +55,15 @@ def missing_extension(purpose: str, extension: str) -> NotInstalled:
 
 
 def _requirement(package: str) -> str | None:
-    """The package with the versions that CipherMQ or one of its extras requires; None if neither
-    does."""
+    """Return CipherMQ's requirement for `package`, with its version range.
+
+    Return None if neither CipherMQ nor one of its extras requires the package.
+    """
     from importlib import metadata  # slow to import, and only an error needs it
 
     try:
         wanted = metadata.requires("ciphermq") or []
-    except metadata.PackageNotFoundError:  # it runs from a copy of its source
+    except metadata.PackageNotFoundError:  # CipherMQ runs from source, without being installed
         return package
     for requirement in wanted:
         versions, _, marker = requirement.partition(";")

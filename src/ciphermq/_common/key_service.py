@@ -24,13 +24,13 @@ KEY_SERVICE_TIMEOUT: Final = 30.0  # limit
 """Seconds in which a command must print a secret and end."""
 
 MAX_KEY_SERVICE_OUTPUT: Final = 64 * limits.KIB  # limit
-"""What such a command may print, to each of its two streams."""
+"""How much a key service's command may print to each of standard output and standard error."""
 
 POSTGRES_PASSWORD_COMMAND: Final = "CIPHERMQ_POSTGRES_PASSWORD_COMMAND"  # noqa: S105 - a name
 
 _POLL: Final = 0.05
 _NOT_RUN: Final = {126: "a program can't be run", 127: "a program is not installed"}
-"""The shell's own exit statuses."""
+"""The exit statuses with which the shell says that it could not run a program."""
 _CAUSES: Final = {
     "the service can't be reached": (
         "connection refused", "could not connect", "no such host", "no route to host",
@@ -49,16 +49,18 @@ _CAUSES: Final = {
     _NOT_RUN[127]: (": not found", "command not found"),
     "a file is missing": ("no such file",),
 }  # fmt: skip
-"""What an error says in place of the command's own words, by the phrases in these."""
+"""For each cause that our error can name, the phrases that reveal it in the command's standard
+error. The command's own output is never shown, because it may contain the secret."""
 
 
 def fetch_secret(command: str, setting: str) -> str:
     """Run `command` with ``/bin/sh``, and return the first line of its output that is not blank.
 
-    Raises `KeyServiceFailed`, which calls the command `setting`.
+    Raises `KeyServiceFailed`, whose message refers to the command by the name `setting`.
     """
     try:
-        # A session of its own: no prompt can wait at the terminal, and all of a pipeline is ended.
+        # The command gets its own session. So it can't wait at a prompt on the terminal, and a
+        # whole pipeline can be killed as one process group.
         process = subprocess.Popen(  # noqa: S603 - the operator's own command
             ["/bin/sh", "-c", command.strip()],
             stdin=subprocess.DEVNULL,
@@ -83,12 +85,14 @@ def fetch_secret(command: str, setting: str) -> str:
     if secret is None:
         raise _failure(setting, "printed something that is not UTF-8 text", None)
     if not secret:
-        # The status of a pipeline is that of its last command, so this is the usual failure.
+        # A pipeline has the exit status of its last command. So a failure earlier in the pipeline
+        # usually shows only as empty output.
         raise _failure(setting, "printed no secret", _cause(complaints))
     if len(textfile.decode(output).strip().split("\n")) > 1:
         from ciphermq._common.telemetry import get_logger
 
-        # A notice before the secret would become a new passphrase that anybody can guess.
+        # If the command prints a notice before the secret, the notice is taken for the secret. It
+        # could then become a new passphrase that anybody can guess.
         get_logger("key_service").warning(
             "the command has printed several lines, and the first is taken as the secret: make it "
             "print the secret alone",
@@ -98,30 +102,35 @@ def fetch_secret(command: str, setting: str) -> str:
 
 
 def from_environment(variable: str) -> str | None:
-    """The secret in the environment's `variable`, or else from the command in `variable` with the
-    suffix ``_COMMAND``; None when neither is set. Raises `KeyServiceFailed`."""
+    """Return the secret in the environment variable `variable`, or None if there is none.
+
+    If the variable is empty or unset and ``<variable>_COMMAND`` is set, that command is run to
+    fetch the secret. Raises `KeyServiceFailed` if it fails.
+    """
     for setting, command in command_for(variable).items():
         return fetch_secret(command, setting)
     return os.environ.get(variable)
 
 
 def command_for(variable: str) -> dict[str, str]:
-    """The command that `from_environment` runs, by the name of its setting; empty if none."""
+    """Return ``{setting: command}`` for the command that `from_environment` would run,
+    or ``{}``."""
     return {} if os.environ.get(variable) else command_in(f"{variable}_COMMAND")
 
 
 def command_in(setting: str) -> dict[str, str]:
-    """The command in the environment's variable `setting`, by that name; empty if none."""
+    """Return ``{setting: command}`` from the environment variable `setting`, or ``{}`` if unset."""
     command = os.environ.get(setting, "").strip()
     return {setting: command} if command else {}
 
 
 @contextmanager
 def _guarded(group: int, setting: str) -> Iterator[None]:
-    """Have the process group `group` killed if this process ends within the block.
+    """Ensure that the process group `group` is killed if this process dies during the block.
 
-    No signal that ends this process reaches the command's session, and a library can't install
-    handlers. So a second shell waits for the end of a pipe that only this process has open.
+    The command runs in its own session, so a signal that ends this process doesn't reach it, and a
+    library must not install signal handlers. Instead, a second shell reads from a pipe that only
+    this process has open, and kills the group when the pipe closes.
     """
     try:
         guard = subprocess.Popen(  # noqa: S603 - a fixed command
@@ -138,12 +147,17 @@ def _guarded(group: int, setting: str) -> Iterator[None]:
         try:
             yield
         finally:
-            guard.kill()  # before its pipe is closed: an agent that the command has started stays
+            # Kill the guard before its pipe closes. Otherwise it would kill a background agent that
+            # the command has started.
+            guard.kill()
 
 
 def _outputs(process: subprocess.Popen[bytes], setting: str) -> tuple[bytes, bytes]:
-    """The standard output and error of `process`, once it has ended. An agent that it has started
-    may keep them open, so their end is not waited for."""
+    """Wait for `process` to exit, and return its standard output and standard error.
+
+    This doesn't wait for the streams to close, because a background agent that the command has
+    started may keep them open.
+    """
     deadline = clock.source.monotonic() + KEY_SERVICE_TIMEOUT
     outputs = bytearray(), bytearray()
     with selectors.DefaultSelector() as selector:
@@ -166,7 +180,8 @@ def _outputs(process: subprocess.Popen[bytes], setting: str) -> tuple[bytes, byt
 
 
 def _first_line(output: bytes) -> str | None:
-    # A `UnicodeDecodeError` holds the bytes, so it must not become the context of our error.
+    # A `UnicodeDecodeError` contains the secret's bytes. So return None instead of raising here,
+    # which would attach that exception to our error as its context.
     try:
         return textfile.first_line(textfile.decode(output).split("\n"))
     except UnicodeDecodeError:

@@ -1,6 +1,7 @@
-"""Runs a process's commands for secrets again, so that an outage is known before the next start.
+"""Periodically reruns the commands that fetch secrets, to detect an outage of the key service.
 
-A running process has its secrets in memory, and would not notice that it can't get them any more.
+A running process has its secrets in memory. Without this check, an outage would only show when the
+process next tries to start.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ KEY_SERVICE_CHECK: Final = 3600.0  # limit
 """How often a process runs its commands for secrets again, to learn of an outage."""
 
 KEY_SERVICE_RETRY: Final = 60.0  # limit
-"""Seconds after which such a check is repeated, before its failure raises an alert."""
+"""Seconds before a failed check of the key service is repeated. Only the second failure raises an
+alert."""
 
 _log = get_logger("key_service")
 
 
 class KeyServiceWatch:
-    """Checks `commands`, which are given by the names of their settings."""
+    """Checks that `commands`, a mapping from setting names to commands, still yield secrets."""
 
     def __init__(self, commands: Mapping[str, str]) -> None:
         self.commands = commands
@@ -36,7 +38,7 @@ class KeyServiceWatch:
 
     @property
     def is_due(self) -> bool:
-        """Whether the last check began an hour ago."""
+        """Whether at least `KEY_SERVICE_CHECK` seconds have passed since the last check began."""
         return clock.source.monotonic() - self._checked_at >= KEY_SERVICE_CHECK
 
     async def run(self) -> None:
@@ -51,7 +53,8 @@ class KeyServiceWatch:
         for setting, before in self.faults.items():
             fault = await self._fault(setting)
             if fault and not before:
-                await asyncio.sleep(KEY_SERVICE_RETRY)  # a key service's restart needs no person
+                # A key service that is only restarting should not raise an alert.
+                await asyncio.sleep(KEY_SERVICE_RETRY)
                 fault = await self._fault(setting)
             self.faults[setting] = fault
             if fault:
@@ -62,7 +65,7 @@ class KeyServiceWatch:
 
     async def _fault(self, setting: str) -> str | None:
         try:
-            # The process doesn't wait for this thread when it ends.
+            # A daemon thread is used so that a hanging command doesn't delay the process's exit.
             await in_daemon_thread(partial(fetch_secret, self.commands[setting], setting))
         except KeyServiceFailed as error:
             return str(error)

@@ -15,42 +15,43 @@ DAY: Final = 86_400
 # --- the sealed batch -----------------------------------------------------------------------
 
 MAX_BATCH_MESSAGES: Final = 1024
-"""A message's index in its batch has ten bits of the message id."""
+"""Messages in one batch. A message id has ten bits for the message's index in its batch."""
 
 COMMON_PLAINTEXT: Final = 1 * MIB
-"""Maximum size of a batch's messages with their framing that every release can open. At this size
-the cost of sealing and signing is small beside that of the bytes, and both ends can hold a few
-dozen batches in memory."""
+"""The largest batch plaintext (messages with their framing) that every release can open. At this
+size, the fixed cost of sealing and signing is small compared with the cost per byte, and both ends
+can hold a few dozen batches in memory."""
 
 MAX_RECEIVERS: Final = 32
-"""Each receiver needs a wrap of its own, 1.2 kB with ML-KEM. Send to more receivers in several
-batches."""
+"""Receivers of one batch. The batch's key is wrapped separately for each receiver, which takes 1.2
+kB with ML-KEM. To reach more receivers, send several batches."""
 
 MAX_CHAIN: Final = 4 * KIB
-"""The sender's certificate chain. Two P-384 certificates have about 1.5 kB."""
+"""Size of the sender's certificate chain. Two P-384 certificates take about 1.5 kB."""
 
 MAX_SIGNATURE: Final = 160
-"""A DER ECDSA signature on P-521 has at most 139 bytes."""
+"""Size of a signature. A DER ECDSA signature on P-521 has at most 139 bytes."""
 
 MAX_NAME: Final = 255
-"""Names of exchanges and queues, and routing keys. AMQP's short strings have the same limit."""
+"""Length of an exchange's name, a queue's name or a routing key. AMQP's short strings have the same
+limit."""
 
 MAX_CLIENT_ID: Final = 64
-"""X.520 allows no more characters in a certificate's CN."""
+"""Length of a client id. X.520 allows no more characters in a certificate's CN."""
 
 MAX_HEADER_P: Final = 4 * KIB
-"""32 client ids always fit, or 23 group names of the greatest length. Released programs enforce
-it."""
+"""Size of a batch's header P, which names the receivers. It always fits 32 client ids, or 23 group
+names of the greatest length. Released programs enforce this limit."""
 
 MAX_PROPERTIES: Final = 16 * KIB
-"""One message's headers and content type, encoded."""
+"""Encoded size of one message's headers and content type."""
 
 MAX_PLAINTEXT: Final = COMMON_PLAINTEXT + MAX_PROPERTIES + KIB
 """Maximum size of a batch's plaintext: a message of 1 MiB fits with all its headers. Peers that
 don't state this limit take only `COMMON_PLAINTEXT`."""
 
 MAX_SEALED: Final = MAX_PLAINTEXT + 16 + MAX_HEADER_P + MAX_RECEIVERS * 1200 + MAX_CHAIN + 1024
-"""A whole sealed batch, in a PUBLISH frame or a journal record."""
+"""Size of a whole sealed batch, in a PUBLISH frame or a journal record."""
 
 CLOCK_SKEW: Final = 300
 """How far the clocks of two machines may differ."""
@@ -58,47 +59,53 @@ CLOCK_SKEW: Final = 300
 # --- key records and certificates ------------------------------------------------------------
 
 MAX_KEY_RECORD_LIFETIME: Final = 365 * DAY
-"""A key record is valid for no longer than a certificate."""
+"""How long a key record can be valid: no longer than a certificate."""
 
 MAX_KEY_RECORD: Final = 16 * KIB
-"""A record is a public key (1,216 bytes with ML-KEM), a certificate chain and a signature."""
+"""Size of a key record, which holds a public key (1,216 bytes with ML-KEM), a certificate chain and
+a signature."""
 
 GROUP_RECORD_DAYS: Final = 30
-"""How long a group's record is valid, unless its owner says otherwise. A hostile broker can hide
-the removal of a member for so long."""
+"""Days for which a group's record is valid, unless its owner chooses otherwise. A hostile broker
+can hide the removal of a member for this long."""
 
 MAX_GROUPS: Final = 256
 """Groups that one client can have at a broker, not counting deleted ones. Their records take 100 MB
 at most."""
 
 MAX_GROUP_RECORD: Final = 384 * KIB
-"""256 members take 320 kB, the former keys 34 kB, the certificates 20 kB, the rest 6 kB."""
+"""Size of a group record. 256 members take 320 kB, the former keys 34 kB, the certificates 20 kB,
+and the rest 6 kB."""
 
 MAX_GROUP_FILE: Final = 2 * MAX_GROUP_RECORD
-"""A group record as text, in the directory of the group's owner."""
+"""Size of the text file in which a group's owner stores the group record."""
 
 MAX_KEY_FILE: Final = 64 * KIB
-"""A private key's file on a client's machine has a few hundred bytes."""
+"""Size of a private key's file on a client's machine. A real one has a few hundred bytes."""
 
 MAX_TRUST_FILE: Final = 16 * MIB
-"""What an identity has learnt about other clients: about 150 bytes each, so 100,000 of them."""
+"""Size of the file in which an identity records what it has learnt about other clients. At about
+150 bytes each, this fits 100,000 clients."""
 
 CA_LIFETIME: Final = 10 * 365 * DAY
-"""Replacing a CA means a change at every client, and its key signs little and stays offline."""
+"""How long a CA is valid. The time is long because replacing a CA means a change at every client,
+and because its key signs little and stays offline."""
 
 CERTIFICATE_LIFETIME: Final = 365 * DAY
-"""Long enough to renew by hand, and short enough that nobody forgets how."""
+"""How long a certificate is valid: long enough to renew it by hand, and short enough that nobody
+forgets how."""
 
 MAX_CRL: Final = 4 * MIB
-"""About 100,000 revoked certificates."""
+"""Size of a CRL (revocation list): enough for about 100,000 revoked certificates."""
 
 # --- hardware tokens ---------------------------------------------------------------------------
 
 TOKEN_POLL: Final = 2.0
-"""How often the client looks for a token that was removed."""
+"""How often the client checks whether a removed hardware token is back."""
 
 MAX_TOKEN_KEY_ID: Final = 64
-"""Bytes of a key's id on a token. Tools use one or two, or a hash of 20 to 32."""
+"""Bytes of a key's id on a hardware token. Tools use one or two bytes, or a hash of 20 to 32 bytes.
+"""
 
 # --- CipherMQ 1.x ---------------------------------------------------------------------------
 
@@ -117,12 +124,12 @@ NETWORK_BUFFER: Final = 256 * KIB
 it."""
 
 HANDSHAKE_TIMEOUT: Final = 10.0
-"""Timeout of the TLS handshake, and then of HELLO. A silent peer holds a descriptor no longer than
-this."""
+"""Timeout of the TLS handshake, and separately of the HELLO that follows. It bounds how long a
+silent peer can hold a descriptor."""
 
 LINGER: Final = 2.0
-"""How long a side waits for the other's CLOSE after its own. Closing a socket with unread bytes
-resets the connection, and the last frames would be lost."""
+"""How long one side of a connection waits for the peer's CLOSE frame after sending its own. Closing
+a socket with unread bytes resets the connection, and the last frames would be lost."""
 
 LISTEN_BACKLOG: Final = 4096
 """Connections that the kernel queues until they are accepted. Linux allows 4096 at most."""
@@ -132,33 +139,37 @@ TRUST_POLL: Final = 5.0
 system calls."""
 
 MAX_HANDSHAKES: Final = 512
-"""Connections whose ClientHello is answered and whose TLS handshake is not finished. Further ones
-wait, and evict those that stall."""
+"""TLS handshakes in progress, counted from the answer to the ClientHello. Further connections wait,
+and evict handshakes that stall."""
 
 MAX_CONNECTIONS: Final = 10_000
-"""Each connection has a descriptor and TLS buffers."""
+"""Connections to one broker. Each takes a descriptor and TLS buffers."""
 
 MAX_CONNECTIONS_PER_CLIENT: Final = 256
-"""One client must not take the descriptors of all others."""
+"""Connections of one client, so that it can't use up the descriptors that the others need."""
 
 MAX_UNACKED_BATCHES: Final = 65_536
-"""Unacked batches of one connection. It gets no more than this, whatever its credit, so a client
-that never acks can't have a whole queue in the broker's memory."""
+"""Unacked batches on one connection, whatever credit the client grants. Without this limit, a
+client that never acks could pull a whole queue into the broker's memory."""
 
 MAX_CONSUMERS_PER_CONNECTION: Final = 256
-"""Each consumer takes memory in the broker. A client that needs more opens another connection."""
+"""Consumers on one connection. Each takes memory in the broker. A client that needs more opens
+another connection."""
 
 TLS_RECORDS_BEFORE_RECONNECT: Final = 1 << 23
-"""Half of the 2**24.5 records at which AES-GCM reaches its confidentiality limit (RFC 8446 section
-5.5). Python's ssl has no key update, so the connection is replaced."""
+"""TLS records after which a connection is replaced, because Python's ssl module can't update keys.
+This stays below half of the 2**24.5 records at which AES-GCM reaches its confidentiality limit (RFC
+8446 section 5.5)."""
 
 # --- delivery ---------------------------------------------------------------------------------
 
 DEDUP_WINDOW: Final = 600.0
-"""How long the broker deduplicates a batch. No client retries one for longer."""
+"""How long the broker remembers a batch's id to drop duplicates. No client retries a batch for
+longer."""
 
 MAX_DEDUP_ENTRIES: Final = 1_000_000
-"""1,600 batches a second over the whole window."""
+"""Batch ids that the broker remembers for deduplication: enough for 1,600 batches a second over the
+whole window."""
 
 MAX_TRIES: Final = 20
 """Default number of delivery attempts.
@@ -187,31 +198,34 @@ MAX_REQUEUE_DELAY: Final = 1 * DAY
 """The longest delay that a receiver can choose when it requeues a message."""
 
 MAX_DELAY: Final = 365 * DAY
-"""The longest delay that a sender can choose for a message: no longer than a certificate."""
+"""The longest delay that a sender can choose for a message: a certificate's lifetime."""
 
 DEFAULT_PREFETCH: Final = 4096
 """Messages that a consumer gets before it acks any: a few full batches."""
 
 MAX_CREDIT: Final = 1 << 31
-"""Fits the protocol's integers even after further credit is added."""
+"""The most credit that a consumer can have. It fits the protocol's integers even after further
+credit is added."""
 
 MAX_PUBLISH_WINDOW: Final = 64
 """Unconfirmed batches of one connection: 64 MiB at most."""
 
 MAX_QUEUE_MESSAGES: Final = 100_000_000
-"""Default for queues without a limit of their own. Most disks are full earlier."""
+"""Messages in a queue that has no limit of its own. Most disks fill up first."""
 
 MAX_QUEUE_BYTES: Final = 1 << 44
-"""16 TiB, for queues without a limit of their own. The largest payload must fit."""
+"""Bytes in a queue that has no limit of its own: 16 TiB, so that the largest payload fits."""
 
 MAX_QUEUES: Final = 100_000
-"""Each queue is in every snapshot, and so in every segment of the journal."""
+"""Queues in one broker. Each queue is written to every snapshot, and so to every segment of the
+journal."""
 
 MAX_EXCHANGES: Final = 10_000
-"""Each exchange is in every snapshot of the journal."""
+"""Exchanges in one broker. Each exchange is written to every snapshot of the journal."""
 
 MAX_BINDINGS: Final = 200_000
-"""Each binding is in every snapshot of the journal. This allows two for each queue."""
+"""Bindings in one broker: two for each queue. Each binding is written to every snapshot of the
+journal."""
 
 MAX_QUEUE_TRIES: Final = 1_000_000
 """The most delivery attempts that a queue can allow. With back-off they take two years."""
@@ -226,7 +240,8 @@ connection has reconnected by then."""
 # --- large payloads ---------------------------------------------------------------------------
 
 MAX_PAYLOAD: Final = 1 << 40
-"""1 TiB, unless the broker's settings say less. Its index takes 1 GB of the broker's memory."""
+"""Size of a large payload: 1 TiB, unless the broker's settings allow less. The index of such a
+payload takes 1 GB of the broker's memory."""
 
 PAYLOAD_IN_MEMORY: Final = 64 * MIB
 """Default of a receiver's `max_payload`: memory that every machine can spare. Larger payloads go to
@@ -243,11 +258,12 @@ SEGMENT_SIZE: Final = 64 * MIB
 """Size of a journal segment, and so the most that compaction copies before it can delete a file."""
 
 JOURNAL_RESERVE: Final = 128 * MIB
-"""Preallocated, so that acks and compaction can go on when the disk is full."""
+"""Disk space that the journal preallocates, so that acks and compaction can go on when the disk is
+full."""
 
 MAX_GROUP: Final = 8 * MIB
-"""Payload bytes in one group commit. A fast disk needs about 10 ms for it, and confirms wait that
-long."""
+"""Payload bytes in one group commit. A fast disk writes this much in about 10 ms, and confirms wait
+that long."""
 
 RECENT_PAYLOAD_CACHE: Final = 32 * MIB
 """Cache of payloads that were just written, for consumers that wait for them. Older ones are read
@@ -263,7 +279,7 @@ The metadata of further batches is lost and counted; the batches themselves are 
 """
 
 METADATA_FLUSH: Final = 0.25
-"""How long metadata is collected, so that most batches take one write."""
+"""How long metadata is collected before it is written, so that many batches share one write."""
 
 METADATA_PRUNE: Final = 600.0
 """How often the broker deletes old metadata."""
@@ -275,14 +291,15 @@ HTTP_CONNECTIONS: Final = 128
 one."""
 
 HTTP_METRIC_SLICE: Final = 250
-"""Queues whose metrics are rendered without yielding to the event loop: less than 2 ms in which no
-message moves."""
+"""Queues whose metrics are rendered without yielding to the event loop. That holds up messages for
+less than 2 ms."""
 
 HTTP_HISTORY: Final = 360
 """Samples in each line of the page's charts."""
 
 HTTP_ROWS: Final = 200
-"""Rows of a table on the page: more than anybody reads. Others can be searched for by name."""
+"""Rows in one page of a table on the operators' page: more than anybody reads. Other rows can be
+searched for by name."""
 
 HTTP_LINK_LIFETIME: Final = 300.0
 """How long a link from `ciphermq page` is valid: enough to type it on another machine."""
@@ -296,8 +313,8 @@ AUDIT_DAYS: Final = 400.0
 """How long entries are retained: a year, and a month to review it."""
 
 AUDIT_DELAY: Final = 0.2
-"""Seconds for which entries are collected into one sync, so that they cost the journal's disk
-little."""
+"""Seconds for which audit entries are collected into one sync, so that the trail takes little of
+the disk's time away from the journal."""
 
 # --- the client -------------------------------------------------------------------------------
 
@@ -320,7 +337,7 @@ RECONNECT_BACKOFF_MAX: Final = 5.0
 """Maximum delay between attempts to connect."""
 
 CLOSE_TIMEOUT: Final = 30.0
-"""How long closing waits for what is in flight."""
+"""How long closing a client waits for the messages and requests that are in flight."""
 
 KEY_CACHE_LIFETIME: Final = 300.0
 """How long a client uses a verified key record before it asks the broker again."""
@@ -330,25 +347,25 @@ SEND_WINDOW: Final = 16
 of the journal, and few enough that a killed sender resends little."""
 
 SEND_BATCH: Final = COMMON_PLAINTEXT - MAX_PROPERTIES
-"""Bytes that a sender puts into one batch while more are waiting: as many as leave space for a CRL.
-Each batch takes keys, signatures and a sync, so batches of half the size would cost sender, broker
-and receiver a fifth more."""
+"""Bytes that a sender puts into one batch while more messages are waiting. This is the largest size
+that leaves space for a CRL. Each batch costs keys, signatures and a sync, so batches of half the
+size would cost sender, broker and receiver a fifth more."""
 
 PREFETCH_BYTES: Final = 32 * MIB
-"""Sealed bytes that a receiver has in memory. It adapts its credit to the size of the latest
-messages."""
+"""Sealed bytes that a receiver prefetches into memory. To stay near this size, the receiver adapts
+its credit to the size of the latest messages."""
 
 ACK_INTERVAL: Final = 1.0
 """How often a receiver tells the broker which messages of a batch are done."""
 
 ACK_LINGER: Final = 0.02
-"""How long a busy receiver delays an ack to send it with the next ones: one that has more batches
-in flight, or gets single ones less than this apart. The broker delays the ack's confirm likewise.
-Each separate frame would wake the other side."""
+"""How long a busy receiver delays an ack, to send it together with the next acks. A receiver is
+busy if it has more batches in flight, or if batches arrive less than this time apart. The broker
+delays the ack's confirm likewise. Each separate frame would wake the other side."""
 
 ACK_RENEWAL: Final = 60.0
-"""How often a receiver whose application makes progress restarts the `ACK_TIMEOUT` of the batches
-that wait."""
+"""How often a receiver restarts the `ACK_TIMEOUT` of its waiting batches, as long as its
+application makes progress."""
 
 STORE_TIMEOUT: Final = 30.0
 """How long an Inbox or Outbox waits for another process that writes to it."""

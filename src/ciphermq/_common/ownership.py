@@ -1,7 +1,8 @@
 """Creates files so that a command under sudo leaves a service's directory usable for the service.
 
-What root creates in an identity, a CA or a broker's directories goes to the directory's owner.
-Elsewhere it stays root's, since a backup or an exported key is not for the owner of its place.
+When root creates a file in the directory of an identity, a CA or a broker, the file is given to the
+directory's owner. Elsewhere root keeps the file, because a backup or an exported key is not meant
+for whoever owns the directory that it is written to.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from pathlib import Path
 from typing import Final
 
 _MARKS: Final = ("identity.toml", "ca.key", "server.key", "catalog.db", "storage.marker")
-"""Names by which the directories of an identity, a CA, a broker and its data are known."""
+"""File names that mark a directory as belonging to an identity, a CA, a broker or its data."""
 
 
 def open_file(path: Path, flags: int, mode: int) -> int:
-    """`os.open` with ``O_CREAT``."""
+    """Open `path` like `os.open` with ``O_CREAT``, and give a new file to the service's user."""
     with _service_directory(path.parent) as directory:
         if directory is None:
             return os.open(path, flags | os.O_CREAT, mode)
@@ -26,7 +27,8 @@ def open_file(path: Path, flags: int, mode: int) -> int:
         except FileExistsError:
             if flags & os.O_EXCL:
                 raise
-            # An existing file keeps its owner: it could be the service's link to a file of root's.
+            # An existing file keeps its owner. The service could have planted a link to one of
+            # root's files, to be given that file.
             return os.open(path, flags & ~os.O_CREAT)
         _hand_over(descriptor, directory)
         return descriptor
@@ -40,7 +42,8 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
             return
         with suppress(FileExistsError):
             os.mkdir(path.name, mode, dir_fd=directory)
-        # The service could have put a link, or a directory of root's, in its place meanwhile.
+        # Since the mkdir, the service could have swapped in a link or one of root's directories. So
+        # follow no link, and hand over only an empty directory.
         made = os.open(path.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
         try:
             if not os.listdir(made):  # noqa: PTH208 - by its descriptor
@@ -51,7 +54,10 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
 
 @contextmanager
 def _service_directory(path: Path) -> Iterator[int | None]:
-    """A descriptor of `path` if this is root and `path` is another user's service's; else None."""
+    """Yield a descriptor of `path` if we are root and it is another user's service directory.
+
+    Otherwise yield None.
+    """
     if os.geteuid() != 0 or not _is_of_a_service(path):
         yield None
         return
@@ -63,7 +69,7 @@ def _service_directory(path: Path) -> Iterator[int | None]:
 
 
 def _is_of_a_service(path: Path) -> bool:
-    with suppress(OSError):  # creating the file gives the reason
+    with suppress(OSError):  # creating the file will fail too, and report the reason
         if (owner := path.stat().st_uid) != 0:
             places = (
                 each for each in (path, *path.resolve().parents) if each.stat().st_uid == owner
@@ -74,5 +80,5 @@ def _is_of_a_service(path: Path) -> bool:
 
 def _hand_over(descriptor: int, directory: int) -> None:
     status = os.fstat(directory)
-    with suppress(OSError):  # root of a container, or on NFS, may not
+    with suppress(OSError):  # in a container or on NFS, even root may not be allowed to
         os.fchown(descriptor, status.st_uid, status.st_gid)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 
 def matches(pattern: str, text: str) -> bool:
-    """Whether `text` matches `pattern`. The time is proportional to their lengths, whatever name a
-    client chooses for a queue."""
+    """Return whether `text` matches `pattern`, in which ``*`` stands for any characters.
+
+    There is no backtracking, so a client can't make this slow by its choice of a queue's name.
+    """
     first, *others = pattern.split("*")
     if not others:
         return text == pattern
@@ -23,12 +25,14 @@ def matches(pattern: str, text: str) -> bool:
 
 
 def matches_topic(pattern: str, routing_key: str) -> bool:
-    """Whether a topic exchange would take the key for a binding with this pattern: ``*`` is one
-    word, ``#`` any number of them."""
+    """Return whether `routing_key` matches the pattern of a topic binding.
+
+    In the pattern, ``*`` matches one word, and ``#`` any number of words.
+    """
     words = routing_key.split(".") if routing_key else []
     end = len(words)
     reached = {0}
-    """How many words the pattern can have matched so far."""
+    """The possible numbers of words that the pattern's parts so far have matched."""
     for part in pattern.split(".") if pattern else []:
         if part == "#":
             reached = set(range(min(reached), end + 1))
@@ -40,16 +44,18 @@ def matches_topic(pattern: str, routing_key: str) -> bool:
 
 
 def topics_overlap(first: str, second: str) -> bool:
-    """Whether some routing key matches both patterns of a topic exchange."""
+    """Return whether some routing key matches both topic patterns."""
     ours = first.split(".") if first else []
     theirs = second.split(".") if second else []
     reached = {(0, 0)}
-    """How many parts of each pattern the beginning of one key can have matched."""
+    """The pairs (i, j) for which some prefix of a key matches both the first i parts of `first` and
+    the first j parts of `second`."""
     for i, our in enumerate([*ours, None]):
         for j, their in enumerate([*theirs, None]):
             if (i, j) not in reached:
                 continue
-            if "#" in (our, their):  # it ends here, or takes the other pattern's next part
+            # A "#" either ends here, or absorbs the other pattern's next part.
+            if "#" in (our, their):
                 reached |= {(i + 1, j), (i, j + 1)}
             elif our == their or "*" in (our, their):
                 reached.add((i + 1, j + 1))

@@ -20,7 +20,8 @@ Seconds: TypeAlias = float | timedelta
 """A duration in the Python API: a number of seconds, or a `timedelta`."""
 
 _LONGEST: Final = 100
-"""Characters in a value. No real value is longer, and the limit bounds the work of the patterns."""
+"""The most characters in a value. No real value is longer, and the limit bounds the time that the
+regular expressions take."""
 
 
 @overload
@@ -34,8 +35,10 @@ def to_seconds(duration: Seconds | None) -> float | None:
 
 
 def to_seconds(duration: Seconds | None) -> float | None:
-    """The seconds of a `timedelta`. A number is returned as it is, for the caller's own checks.
-    Raises `UsageError` for text."""
+    """Convert a `timedelta` to seconds, and return a number or None unchanged.
+
+    The caller checks a number's range. Raises `UsageError` for text.
+    """
     if isinstance(cast("object", duration), str):
         raise UsageError(f"a duration is a number of seconds or a timedelta, not {duration!r}")
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
@@ -94,7 +97,7 @@ def parse_duration(text: str, unit: str = "s", *, forever: bool = False) -> floa
 
 
 def _seconds_of(typed: str) -> Fraction:
-    """The seconds of a duration in which every number has a unit."""
+    """Return the seconds of a duration in which every number has a unit."""
     if (iso := _ISO_DURATION.fullmatch(typed)) and any(iso.groups()):
         terms = [(n, name) for n, name in zip(iso.groups(), "wdhms", strict=True) if n]
     elif re.fullmatch(rf"(?:{_TERM.pattern})+", typed):
@@ -166,8 +169,10 @@ def parse_size(text: str, unit: str = "B") -> float:
 
 
 def _clean(text: str) -> str:
-    """`text` without what copying from a document adds: no-break spaces, invisible characters,
-    full-width digits and typographic dashes."""
+    """Return `text` without the artefacts of copying from a document.
+
+    These are no-break spaces, invisible characters, full-width digits and typographic dashes.
+    """
     if len(text) > _LONGEST:
         raise UsageError(f"the value has {len(text)} characters; at most {_LONGEST} are allowed")
     plain = (_plain(each) for each in text if unicodedata.category(each) != "Cf")
@@ -177,14 +182,15 @@ def _clean(text: str) -> str:
 def _plain(character: str) -> str:
     if character == "\N{MINUS SIGN}" or unicodedata.category(character) == "Pd":
         return "-"
-    # Not NFKC for everything: it would turn 10 with a superscript 3 into 103.
+    # Only full-width characters are normalised. NFKC would also turn 10 with a superscript 3 into
+    # 103.
     if unicodedata.east_asian_width(character) == "F":
         return unicodedata.normalize("NFKC", character)
     return character
 
 
 def _bare_number(typed: str) -> float | None:
-    """The number in `typed`, or None if `typed` contains anything else, such as a unit."""
+    """Return the number in `typed`, or None if it contains anything else, such as a unit."""
     if re.search(r"[0-9],[0-9]", typed):
         raise UsageError(
             f"{typed!r} is ambiguous: a comma may mark decimals or thousands; write it like 1.5 or "
@@ -270,7 +276,8 @@ def _calendar_time(typed: str, now: datetime) -> datetime:
         raise UsageError(f"{typed!r} {_why_no_date(typed)}")
     clock = _CLOCK.match(typed, day.end())
     rest = typed[(clock or day).end() :]
-    # In ISO 8601, 08.30 is 8.3 hours and 08-15 is 08:00 with an offset. People mean minutes.
+    # ISO 8601 reads 08.30 as 8.3 hours, and 08-15 as 08:00 with an offset. People usually mean
+    # minutes, so both forms are refused.
     if clock and clock["clock"] and clock["clock"].isdigit() and re.fullmatch(r"-\d\d?", rest):
         raise UsageError(
             f"{typed!r} is ambiguous: write hours and minutes with a colon, like 08:30"
@@ -318,7 +325,7 @@ def _time_of_day(clock: re.Match[str], typed: str) -> time:
 
 
 def _zone(name: str, typed: str) -> tzinfo | None:
-    """The time zone called `name`; None for local time."""
+    """Return the time zone called `name`, or None for local time."""
     if not name:
         return None
     if name.upper() in {"Z", "UTC", "GMT"}:
@@ -343,10 +350,11 @@ def _zone(name: str, typed: str) -> tzinfo | None:
 
 
 def _in_zone(wall: datetime, typed: str, *, exact: bool) -> datetime:
-    """The time at which clocks show `wall`, with a fixed offset.
+    """Return the moment at which the local clocks show `wall`, with a fixed UTC offset.
 
-    With `exact`, a time that the clocks skip or repeat is refused. Without, `wall` is the start of
-    a day, which exists even where the clocks skip midnight."""
+    With `exact`, a time that daylight saving skips or repeats is refused. Without `exact`, `wall`
+    means the start of a day, which exists even where the clocks skip midnight.
+    """
     first, second = (wall.replace(fold=fold).timestamp() for fold in (0, 1))
     if exact and first > second:
         raise UsageError(f"{typed!r} does not exist: the clocks go forward at that time")

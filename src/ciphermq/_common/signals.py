@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 SAME_REQUEST: Final = 0.1
-"""Signals within this many seconds count as one request. ``timeout`` sends a process two of them,
-and uvloop reports a signal twice if it comes right after another."""
+"""Signals that arrive within this many seconds count as one request. The ``timeout`` command sends
+a process two signals, and uvloop reports a signal twice if it comes right after another."""
 
 _Handler = Callable[..., object]
 
@@ -23,12 +23,13 @@ _forking = threading.local()
 
 @contextmanager
 def stopping_on_signals(stop: Callable[[], object]) -> Iterator[None]:
-    """Call `stop` at the first SIGTERM or SIGINT. A second signal has its former effect.
+    """Call `stop` at the first SIGTERM or SIGINT. A second signal goes to the previous handler.
 
     Outside of the main thread this does nothing.
     """
     former = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
-    # None is the handler of a program that embeds Python, which couldn't be restored.
+    # Leave ignored signals alone. Also skip a handler of None: a program that embeds Python has
+    # installed it, and it couldn't be restored.
     former = {number: each for number, each in former.items() if each not in (None, signal.SIG_IGN)}
 
     def handle(*_: object) -> None:
@@ -76,7 +77,8 @@ def _restore(handle: _Handler, former: Mapping[Any, Any]) -> None:
 
 
 def _before_fork() -> None:
-    """Block the signals: Python would drop one that reaches the child before it has begun."""
+    """Block our signals during a fork. Python would drop a signal that reaches the child
+    too early."""
     numbers = {number for former in list(_installed.values()) for number in former}
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers) if numbers else None
 
@@ -87,7 +89,10 @@ def _after_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
-    """Restore the former handlers. The child has nothing to stop, so it would ignore SIGTERM."""
+    """Restore the previous handlers in a forked child.
+
+    Our handlers have nothing to stop in the child, so with them it would ignore SIGTERM.
+    """
     while _installed:
         handle, former = _installed.popitem()
         _restore(handle, {number: _without_loop(each) for number, each in former.items()})
@@ -95,7 +100,10 @@ def _after_fork_in_child() -> None:
 
 
 def _without_loop(handler: object) -> object:
-    """`asyncio.run` turns Ctrl-C into the cancellation of a task, which doesn't run in a child."""
+    """Return `handler`, or Python's default Ctrl-C handler if `asyncio.run` installed it.
+
+    asyncio's handler cancels the main task, which doesn't run in a forked child.
+    """
     owner = getattr(getattr(handler, "func", None), "__self__", None)
     return signal.default_int_handler if isinstance(owner, asyncio.Runner) else handler
 
@@ -122,7 +130,8 @@ def handling_then_ignoring(number: int, callback: Callable[[], object]) -> Itera
             callback()
 
     signal.signal(number, handle)
-    signal.siginterrupt(number, False)  # a system call of a C library continues
+    # Restart system calls that the signal interrupts in C libraries.
+    signal.siginterrupt(number, False)
     try:
         yield
     finally:

@@ -11,19 +11,20 @@ _ZEROS: Final = 1 << 20
 """Bytes written at a time where space can only be allocated by writing it."""
 
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
-"""macOS's `fsync` leaves the bytes in the drive's cache, where a power failure loses them."""
+"""The `fcntl` command for a real sync on macOS, or None elsewhere. On macOS, `fsync` leaves the
+bytes in the drive's cache, where a power failure loses them."""
 
 _UNSUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
 
 
 def sync(descriptor: int) -> None:
-    """Return when a file or a directory is on the device, with all its metadata."""
+    """Flush a file or a directory to the device, with all its metadata."""
     if _FULL_SYNC is not None:
         try:
             fcntl.fcntl(descriptor, _FULL_SYNC)
         except OSError as error:
-            # Network file systems lack the call. Any other error means that bytes may be lost,
-            # and a second sync could hide that.
+            # Network file systems don't support F_FULLFSYNC, so fall back to fsync there. Any other
+            # error means that bytes may be lost, and a second sync could hide that.
             if error.errno not in _UNSUPPORTED:
                 raise
         else:
@@ -32,7 +33,7 @@ def sync(descriptor: int) -> None:
 
 
 def sync_data(descriptor: int) -> None:
-    """Return when a file's bytes and size are on the device. Its times may not be."""
+    """Flush a file's bytes and size to the device. Its timestamps may not be flushed."""
     if _FULL_SYNC is None and hasattr(os, "fdatasync"):
         os.fdatasync(descriptor)
     else:
@@ -40,7 +41,7 @@ def sync_data(descriptor: int) -> None:
 
 
 def allocate(descriptor: int, size: int) -> None:
-    """Extend a file to `size` bytes that have their space on the device."""
+    """Extend a file to `size` bytes, and reserve their space on the device."""
     if hasattr(os, "posix_fallocate"):
         os.posix_fallocate(descriptor, 0, size)
         return

@@ -11,7 +11,7 @@ import sys
 
 
 def has_terminal() -> bool:
-    """Whether this process belongs to an open terminal, wherever its output goes."""
+    """Return whether this process has an open controlling terminal, wherever its output goes."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
     except OSError:
@@ -20,16 +20,20 @@ def has_terminal() -> bool:
 
 
 def can_ask() -> bool:
-    """Whether a user at a terminal can answer a hidden question.
+    """Return whether a user at a terminal can answer a prompt with hidden input.
 
-    Such questions use the terminal itself, so standard input may be a pipe with the data to send.
+    Such a prompt reads from the terminal itself, so standard input may be a pipe with the data to
+    send.
     """
     return sys.stdin.isatty() or (sys.stderr.isatty() and has_terminal())
 
 
 def discard_unwritable_log() -> None:
-    """Call this before exiting. Python would end with status 120 if standard error still has log
-    lines for a terminal that is closed."""
+    """Redirect standard error to /dev/null if it can't be flushed. Call this before exiting.
+
+    Python would otherwise exit with status 120 if log lines are still buffered for a closed
+    terminal.
+    """
     try:
         if sys.stderr is not None and not sys.stderr.closed:
             sys.stderr.flush()

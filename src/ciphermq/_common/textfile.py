@@ -42,7 +42,7 @@ _ENCODINGS: Final = (
 
 
 def encoding_of(data: bytes) -> str:
-    """The encoding that the BOM at the beginning of `data` names; without one, UTF-8."""
+    """Return the encoding that the BOM at the start of `data` names, or UTF-8 if it has no BOM."""
     return next((name for mark, name in _ENCODINGS if data.startswith(mark)), "utf-8")
 
 
@@ -52,8 +52,11 @@ def decode(data: bytes) -> str:
 
 
 class _BoundedReader(io.RawIOBase):
-    """Raises `OSError` for a file over `limit` bytes: before the first read if its size is known,
-    and for a pipe or a device once it has given that much."""
+    """A reader that raises `OSError` if the file is larger than `limit` bytes.
+
+    A regular file is refused before the first read. A pipe or a device has no size, so it is
+    refused once it has yielded more than `limit` bytes.
+    """
 
     def __init__(self, file: io.FileIO, limit: int) -> None:
         self._file = file
@@ -149,9 +152,12 @@ def with_home(path: Path) -> Path:
 
 
 def written_path(text: str, base: Path) -> Path:
-    """Resolve a path in a configuration in `base`: ``~`` is the home directory, and ``$NAME`` is
-    replaced by the environment variable, if it is set. But a path that exists with ``$NAME`` in its
-    name is returned unchanged: it may be a broker's directory, with messages in it."""
+    """Resolve a path from a configuration file, relative to the directory `base`.
+
+    ``~`` is the home directory, and ``$NAME`` is replaced by that environment variable if it is
+    set. But if a path with a literal ``$NAME`` exists, it is not expanded, because it may be a
+    broker's directory with messages in it.
+    """
     exact = base / _expanded(text)
     if "$" not in text or exact.exists():
         return exact
@@ -163,6 +169,8 @@ def _expanded(text: str) -> Path:
 
 
 def first_line(lines: Iterable[str]) -> str:
-    """The first line that is not blank, without its end; ``""`` when all are blank. Spaces around
-    the text are kept, since a password may have some."""
+    """Return the first line that is not blank, without its line ending, or ``""`` if there is none.
+
+    Spaces around the text are kept, because they may be part of a password.
+    """
     return next((line.rstrip("\r\n") for line in lines if line.strip()), "")

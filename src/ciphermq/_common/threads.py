@@ -4,9 +4,9 @@ The standard library's pool, which `asyncio.to_thread` uses, refuses all work on
 has ended, although other threads go on. In a forked child it relies on the parent's threads, and
 waits for ever. This pool avoids both.
 
-The core also takes from here whatever starts a thread or waits for one, as ``threads.Thread`` and
-so on, so a simulation runs all threads in one by replacing these names. Locks are not among them,
-since a simulated thread is not interrupted between two statements.
+The core also gets everything that starts or waits for a thread from this module, as
+``threads.Thread`` and so on. A simulation replaces these names to run all threads in a single one.
+Locks need no replacement, because a simulated thread is never interrupted between two statements.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 _MOST: Final = 16
 _LAST_WORK: Final = 5.0
-"""Seconds that the process waits at its end for unfinished work."""
+"""Seconds that an exiting process waits for the pools' unfinished work."""
 
 _Job = Callable[[], None]
 
@@ -56,7 +56,7 @@ class Threads(Executor):
     """A pool of threads that live as long as the process, or until `shutdown`."""
 
     def __init__(self, most: int, name: str) -> None:
-        """`most`: the largest number of threads; `name`: their name."""
+        """Create a pool that starts up to `most` threads, each called `name`."""
         self._most = most
         self._name = name
         self._ended = False
@@ -64,7 +64,7 @@ class Threads(Executor):
         _pools.add(self)
 
     def forget(self) -> None:
-        """Start again without threads: those of a forked child's parent are missing."""
+        """Reset the pool to have no threads or jobs. A forked child lacks its parent's threads."""
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._idle = threading.Semaphore(0)
         self._threads: list[Thread] = []
@@ -136,9 +136,10 @@ class Threads(Executor):
 
 
 def standard_pool(most: int, name: str) -> Executor:
-    """A pool of the standard library, with `most` threads at most, whose names begin with `name`.
+    """Return a `ThreadPoolExecutor` with up to `most` threads, whose names begin with `name`.
 
-    It is imported only now, since that fails once the main thread has ended.
+    The class is imported only by this call, because importing it fails once the main thread has
+    ended.
     """
     return concurrent.futures.ThreadPoolExecutor(most, name)
 
@@ -155,7 +156,7 @@ def _settle(future: Future[T], call: Callable[[], T]) -> None:
 
 
 async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Run `function` in another thread, and return its result; as `asyncio.to_thread`."""
+    """Run `function` in the shared pool and return its result, like `asyncio.to_thread`."""
     context = contextvars.copy_context()
     call = partial(context.run, function, *args, **kwargs)
     return await asyncio.get_running_loop().run_in_executor(shared, call)
@@ -164,8 +165,8 @@ async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
 async def in_daemon_thread(call: Callable[[], T]) -> T:
     """Run `call` in a daemon thread: it may block forever without keeping the program from exiting.
 
-    Threads of `asyncio.to_thread` are joined at exit, and nothing ends a read from a terminal where
-    nobody types.
+    `asyncio.to_thread` won't do for a call such as a read from a terminal where nobody types. Its
+    threads are joined at exit, and nothing can interrupt that read.
     """
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
@@ -216,7 +217,8 @@ def _after_fork() -> None:
 
 
 def _before_end() -> None:
-    # The process may crash if the interpreter ends threads that run other libraries' code.
+    # The process may crash if the exiting interpreter kills a thread inside another library's code.
+    # So wait briefly for the pools' work to finish.
     deadline = clock.source.monotonic() + _LAST_WORK
     for pool in list(_pools):
         pool.wait(deadline)

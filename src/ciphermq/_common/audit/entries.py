@@ -1,7 +1,8 @@
 """The format of an audit trail.
 
-A trail is a directory of files, ``audit-NUMBER.jsonl``, NUMBER being that of the file's first entry
-in twelve digits. An entry is a line: one JSON object in ASCII, ended by a line feed::
+A trail is a directory of files named ``audit-NUMBER.jsonl``, where NUMBER is the number of the
+file's first entry in twelve digits. An entry is one line, a JSON object in ASCII that ends with a
+line feed::
 
     {"number":2,"time":"2026-12-21T08:00:00.125Z","previous":"9f…","event":"purged","by":"admin"}
 
@@ -62,8 +63,11 @@ class Event(NamedTuple):
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """The members that every entry has, and those of entries that begin a file or record removed
-    files."""
+    """A decoded entry.
+
+    Every entry has the first four members. Only an entry that begins a file has `trail`, and only
+    one that records removed files has `last` and `hash`.
+    """
 
     number: int
     time: str
@@ -75,12 +79,12 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 def file_name(first: int) -> str:
-    """The name of the file that begins with entry number `first`."""
+    """Return the name of the file that begins with entry number `first`."""
     return f"audit-{first:012}.jsonl"
 
 
 def hash_of(line: bytes) -> str:
-    """An entry's hash; `line` comes without its line feed."""
+    """Return the hash of an entry, given its `line` without the line feed."""
     return hashlib.sha256(line).hexdigest()
 
 

@@ -1,9 +1,9 @@
 """Writes the files of an audit trail.
 
-Several processes may write one trail, such as a proxy and its successor. Each locks the directory
-while it appends, and checks whether another process has written since. Entries that were written
-but could not be synced are cut off again, so that no head names an entry that a power failure may
-have removed.
+Several processes may write one trail, such as a proxy and its successor. Each process locks the
+directory while it appends, and checks whether another process has written since its last append. If
+entries were written but could not be synced, they are truncated again. Otherwise a head could name
+an entry that a power failure later removes.
 """
 
 from __future__ import annotations
@@ -64,13 +64,15 @@ class TrailFiles:
         self._most_bytes, self._keep_days = most_bytes, keep_days
         self._end: _End | None = None
         self._cuts: list[Event] = []
-        """The records of damage that was put aside, until they are in the trail."""
+        """Events that report damaged or missing entries, and that are not in the trail yet."""
         self._retention = RetentionClock()
 
     def append(self, events: Sequence[Event], now_ms: int = 0) -> TrailHead:
-        """Append and sync `events`, and return the trail's head. A missing trail is created, at the
-        time `now_ms` if there are no events. After an `OSError`, none of the events is in the
-        trail."""
+        """Append and sync `events`, and return the trail's head.
+
+        If there is no trail yet, one is created. Its first entry has the time of the last event, or
+        `now_ms` if `events` is empty. After an `OSError`, none of the events is in the trail.
+        """
         now_ms = events[-1].time_ms if events else now_ms
         disk.make_data_directory(self._directory)
         with self._locked():
@@ -82,7 +84,8 @@ class TrailFiles:
             cut = self._cuts
             removed: list[Path] = []
             if end is None:
-                disk.sync_name(self._directory)  # whoever made it may have died before its sync
+                # The directory's creator may have died before syncing.
+                disk.sync_name(self._directory)
                 trail = secrets.token_hex(16)
                 begun = Event(now_ms, FIRST_EVENT, {"trail": trail})
                 end = _End(trail, self._directory / file_name(1), now_ms, 0, 0, "")
@@ -97,7 +100,8 @@ class TrailFiles:
                 events = [*cut, *events]
             end = _write(end, events)
             self._end, self._cuts = end, []
-            # An error would have the events written twice. The next new file removes what is left.
+            # The events are stored by now, so raising an error would make the caller write them
+            # twice. Files that can't be removed here are removed when the next file is begun.
             with suppress(OSError):
                 for path in removed:
                     path.unlink(missing_ok=True)
@@ -124,14 +128,17 @@ class TrailFiles:
             os.close(descriptor)
 
     def _is_full(self, end: _End, now_ms: int) -> bool:
-        """Whether to begin a new file: by size, and by age, since the entries of a quiet trail
-        would never be removed otherwise."""
+        """Return whether to begin a new file, because the current one is too large or too old.
+
+        Only whole files are removed. Without the age limit, a quiet trail would keep its entries
+        for ever.
+        """
         share = max(1.0, self._keep_days / 12) * limits.DAY * 1000
         return end.size >= AUDIT_FILE or abs(now_ms - end.begun_ms) >= share
 
     def _old_files(self, end: _End, now_ms: int) -> tuple[list[Path], list[Event]]:
-        """The files to remove when a new one is begun after `end`, and the event that records
-        it."""
+        """Return the old files to remove when a new file begins, and the event that
+        records this."""
         files = files_in(self._directory)
         states = [path.stat() for _, path in files]
         total = sum(state.st_size for state in states)
@@ -149,16 +156,19 @@ class TrailFiles:
         if gone < len(files):
             first = next(read_lines(files[gone][1])).entry
             if first is None:
-                # The file is damaged: whoever verifies the trail should see all of it.
+                # The oldest remaining file is damaged. Remove nothing, so that whoever verifies the
+                # trail sees all of it.
                 return [], []
             last, last_hash = first.number - 1, first.previous
         record = Event(now_ms, REMOVED_EVENT, {"last": last, "hash": last_hash})
         return [path for _, path in files[:gone]], [record]
 
     def _find_end(self, now_ms: int) -> _End | None:
-        """Find the last entry of the unbroken chain. Anything after it, left by a crash or written
-        by somebody, is moved to another file, and recorded unless it is only the beginning of a
-        line."""
+        """Return the end of the unbroken chain of entries, or None if there is no valid entry.
+
+        A crash or another program may have left bytes after that point. They are moved to a
+        separate file and reported in an event. A mere incomplete line is dropped without a report.
+        """
         for first, path in reversed(files_in(self._directory)):
             end, chain = None, Chain(first - 1, None)
             for read in read_lines(path):
@@ -176,7 +186,7 @@ class TrailFiles:
 
 
 def _is_last(end: _End) -> bool:
-    """Whether no other process has appended anything after `end`."""
+    """Return whether `end` is still the trail's end, so no other process has appended since."""
     try:
         size = end.path.stat().st_size
     except FileNotFoundError:
@@ -212,8 +222,8 @@ def _write(end: _End, events: Sequence[Event]) -> _End:
 def _cut(path: Path, size: int, now_ms: int) -> tuple[Event, ...]:
     """Truncate a file to its first `size` bytes, which are valid.
 
-    If anything but an incomplete entry is cut off, it is saved in another file, and the returned
-    event records that.
+    If the removed bytes are more than an incomplete entry, they are saved in a separate file, and
+    an event that reports this is returned.
     """
     with path.open("r+b") as file:
         file.seek(size)
@@ -245,17 +255,17 @@ class Read(NamedTuple):
     """One line of a file."""
 
     line: bytes
-    """Without its line feed."""
+    """The line's bytes, without the line feed."""
     end: int
     """The offset at which the next line begins."""
     entry: Entry | None
-    """None when the line is no entry, or an incomplete one."""
+    """The decoded entry, or None if the line is incomplete or is not an entry."""
     torn: bool = False
     """Whether the file ends within this line."""
 
 
 def files_in(directory: Path) -> list[tuple[int, Path]]:
-    """The trail's files in order, each with the number in its name."""
+    """Return the trail's files in order, each with the number in its name."""
     found = [
         (int(match[1]), path)
         for path in directory.iterdir()
@@ -278,7 +288,7 @@ def read_lines(path: Path) -> Iterator[Read]:
 
 
 def parse(line: bytes) -> Entry | None:
-    """Decode the entry in a line; None when the line is no entry."""
+    """Decode the entry in a line, or return None if the line is not an entry."""
     try:
         return _decode(line)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -289,8 +299,10 @@ class Chain:
     """Checks that each entry follows from the one before it."""
 
     def __init__(self, number: int = 0, last_hash: str | None = "") -> None:
-        """Begin after the entry with this number and hash. With None as the hash, the next entry
-        may name any."""
+        """Start checking after the entry with this number and hash.
+
+        If `last_hash` is None, the next entry's `previous` is not checked.
+        """
         self.number, self.hash = number, last_hash
 
     def follow(self, read: Read) -> str:

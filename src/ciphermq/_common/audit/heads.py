@@ -1,10 +1,13 @@
 """Stores the heads of brokers' audit trails that a client has seen, in one JSON file.
 
-A broker sends each client the head of its trail and can't retract it: a trail that is shortened or
-rewritten later lacks that entry or has another one in its place. A client can't tell whether a
-later head follows from an earlier one, since it doesn't see the entries between them. So a later
-head must not erase an earlier one, which may be the only evidence of a rewrite. The file stores the
-newest head of each trail in full, and the earlier ones in a `HeadRun`, at some 20 bytes each.
+A head is the number and hash of a trail's last entry. A broker sends its head to each client and
+can't take it back: if the trail is shortened or rewritten later, it lacks that entry or has a
+different one in its place.
+
+A client can't tell whether a later head follows from an earlier one, because it doesn't see the
+entries between them. So a later head must not erase an earlier one, which may be the only evidence
+of a rewrite. The file stores the newest head of each trail in full, and the earlier heads in a
+`HeadRun`, at about 20 bytes each.
 """
 
 from __future__ import annotations
@@ -30,8 +33,8 @@ AUDIT_HEADS: Final = 64  # limit
 _FORMAT: Final = 1
 _RUN_HEADS: Final = 1024
 _RUN_MS: Final = limits.DAY * 1000
-"""A run ends after a day or `_RUN_HEADS` heads, since it only records when its first and last heads
-were seen."""
+"""The longest time that one `HeadRun` spans. A run only records when its first and last heads were
+seen, so it ends after a day, or after `_RUN_HEADS` heads."""
 MAX_RUNS: Final = 2048
 MAX_EARLIER_HEADS: Final = 2**16
 """Above this number of heads, or `MAX_RUNS` runs, the oldest runs are dropped. The file is written
@@ -51,25 +54,27 @@ class KeptHead(TrailHead, frozen=True):
 
     @property
     def of_several(self) -> bool:
-        """Whether `broker` names several servers. Each has a trail of its own, so such a head does
-        not prove that a trail was replaced. Only older clients store such heads."""
+        """Whether `broker` lists several servers, as in heads that older clients stored.
+
+        Each server has its own trail, so such a head can't prove that a trail was replaced.
+        """
         return "," in self.broker
 
 
 class HeadRun(msgspec.Struct, frozen=True):
-    """Successive heads of one trail: their numbers, and a mark of each hash.
+    """Successive heads of one trail in compact form: each head's number and a short digest (mark).
 
-    Each head has its own mark: with one digest for all, removing the first entry would leave the
-    others unchecked.
+    Each head has its own mark. A single digest of all heads could no longer be checked once the
+    oldest of their entries had been removed from the trail.
     """
 
     trail: str
     broker: str
     since_ms: int
     until_ms: int
-    """When the first and the last of them were seen."""
+    """When the run's first and last heads were seen."""
     steps: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,19}(?: [0-9]{1,19})*\Z")]
-    """The first head's number, then how much higher each next one is; separated by spaces."""
+    """The first head's number, then the increase to each following head, separated by spaces."""
     marks: str
     """The `mark` of each head's hash, without separators."""
 
@@ -83,7 +88,7 @@ class HeadRun(msgspec.Struct, frozen=True):
         return list(accumulate(map(int, self.steps.split())))
 
     def marked(self) -> Iterator[tuple[int, str]]:
-        """Each head's number and mark."""
+        """Yield each head's number and mark."""
         for at, number in enumerate(self.numbers):
             yield number, self.marks[at * _MARK : (at + 1) * _MARK]
 
@@ -97,8 +102,8 @@ class HeadFile(msgspec.Struct):
     earlier: list[HeadRun] = []
     """The heads that later ones have replaced, the oldest run first."""
     dropped_until_ms: int = 0
-    """When the newest of the heads that were dropped to bound the file's size was seen; 0: none was
-    dropped."""
+    """When the newest dropped head was seen, or 0 if no head was dropped. Old heads are dropped to
+    bound the file's size."""
 
 
 def mark(entry_hash: str) -> str:
@@ -107,7 +112,7 @@ def mark(entry_hash: str) -> str:
 
 
 def read_witness(path: Path) -> HeadFile:
-    """Read a file of heads; an empty one when there is none.
+    """Read a file of heads, or return an empty `HeadFile` if the file doesn't exist.
 
     Raises `AuditError` if it can't be read.
     """
@@ -135,9 +140,9 @@ def keep_head(
     """Store a head that `broker`, the URL of one server, has sent. Returns a description of how it
     conflicts with earlier heads, or "" if it doesn't.
 
-    `now_ms` is a time after the head arrived, and `asked_ms` one before the broker was asked. A
-    higher head that another connection got since `asked_ms` may be the later one, and is no sign of
-    a shortened trail.
+    `asked_ms` is a time before the broker was asked, and `now_ms` a time after the head arrived.
+    Another connection may have stored a higher head since `asked_ms`. That head may simply be newer
+    than this one, so it is not reported as a sign of a shortened trail.
 
     Raises `AuditError`, `IdentityError` or `OSError` when the head can't be stored."""
     new = KeptHead(head.trail, head.number, head.hash, broker, now_ms)
@@ -150,7 +155,8 @@ def keep_head(
         ]
         newest = max(before, key=lambda each: each.number, default=None)
         if newest is not None and newest.number > head.number:
-            # A time in the future came from a wrong clock, and doesn't explain the lower head.
+            # The higher head may be newer, if it arrived after our request. But if its time is in
+            # the future, the clock was wrong, and the time proves nothing.
             if asked_ms is not None and asked_ms <= newest.seen_ms <= clock.now_ms():
                 return ""
             return f"it ends with entry {head.number}, and had entry {newest.number} before"
@@ -161,8 +167,8 @@ def keep_head(
                 return ""
         rest = [each for each in witness.heads if each not in before]
         witness.heads = [*rest, new][-AUDIT_HEADS:]
-        # Evicted heads of other trails go into runs too: a broker could invent trails to evict its
-        # own.
+        # A hostile broker could invent trails to evict the head of its real trail. So the evicted
+        # heads of other trails are kept in runs too.
         for each in (*before, *rest[: max(0, len(rest) + 1 - AUDIT_HEADS)]):
             _add_to_run(witness.earlier, each)
         _drop_oldest_runs(witness)

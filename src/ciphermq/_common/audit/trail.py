@@ -1,14 +1,14 @@
 """Writes an audit trail.
 
-To record something, callers use `Trail.note`, `note_client` or `note_unauthenticated`, which add it
-to a list and return. A thread of the trail chains the waiting events, writes them and syncs them,
-so neither a slow disk nor a full one delays anything else. Events that can't be written wait in
-bounded memory. Events that don't fit are counted, and the count becomes an entry once the disk can
-be written again.
+Callers record an event with `Trail.note`, `note_client` or `note_unauthenticated`, which only add
+the event to a list. The trail's own thread chains, writes and syncs the waiting events, so a slow
+or full disk delays nothing else. Events that can't be written wait in a bounded buffer. Events that
+don't fit in the buffer are counted, and the count becomes an entry once the disk is writable again.
 
-Each administrator's command has an entry. Other events are rate-limited, since they could fill the
-disk. A client's events have an entry each until its allowance is used up, and then one entry with a
-count for each minute. Events of unauthenticated peers are always aggregated, by address and minute.
+Every command of an administrator gets an entry. Other events are rate-limited, because they could
+fill the disk. Each event of a client gets an entry until the client's `Allowance` is used up; after
+that, its events are summed up in one entry a minute. Events of unauthenticated peers are always
+summed up, by address and minute.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Allowance:
         self._left, self._at = float(AUDIT_BURST), now
 
     def take(self, now: float) -> bool:
-        """Use one entry of the allowance; False when none is left."""
+        """Take one entry from the allowance, or return False if none is left."""
         self._left = min(AUDIT_BURST, self._left + (now - self._at) / _MINUTE)
         self._at = now
         if self._left < 1:
@@ -91,8 +91,10 @@ class Trail:
         now_ms: Callable[[], int] = clock.now_ms,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Old files are removed once the trail takes more than `most_bytes`, or after
-        `keep_days`."""
+        """Prepare the trail, without touching the disk yet.
+
+        Old files are removed when the trail exceeds `most_bytes`, or after `keep_days`.
+        """
         self._directory = directory
         self._files = TrailFiles(directory, most_bytes=most_bytes, keep_days=keep_days)
         self._now_ms, self._monotonic = now_ms, clock.from_source(monotonic)
@@ -110,9 +112,11 @@ class Trail:
         self._thread = threads.Thread(target=self._work, name="audit trail", daemon=True)
 
     def open(self) -> None:
-        """Read the head before anything is written, so that even the first client receives one.
-        Call it before `start`; it waits for the disk."""
-        with suppress(OSError):  # the first entry will fail in the same way, and is logged
+        """Read the trail's head, so that even the first client receives one.
+
+        Call this before `start`. It waits for the disk.
+        """
+        with suppress(OSError):  # writing the first entry will fail too, and logs the error
             self.head = self._files.append((), self._now_ms())
 
     def start(self) -> None:
@@ -179,8 +183,8 @@ class Trail:
     # --- state ----------------------------------------------------------------------------------
 
     def stats(self) -> dict[str, int | float | str]:
-        """Metrics for the status: entries written, waiting and lost, and the reason of a
-        failure."""
+        """Return the counts of written, waiting and lost entries, and why writing fails, if it
+        does."""
         head = self.head
         return {
             "entries": head.number if head is not None else 0,
@@ -226,8 +230,11 @@ class Trail:
         return max(0.0, self._tallies_since + _MINUTE - self._monotonic())
 
     def _write_tallies(self) -> None:
-        """Turn the counts into entries. Unauthenticated peers get as many as their allowance
-        permits; the rest are added up in one entry for each kind of event."""
+        """Turn the per-minute counts into entries.
+
+        Unauthenticated peers get separate entries while their shared allowance lasts. Their
+        remaining counts are added up in one entry for each kind of event.
+        """
         tallies, self._tallies = self._tallies, {}
         rest: dict[str, _Tally] = {}
         now = self._monotonic()

@@ -1,10 +1,13 @@
 """Checks whether an audit trail is complete, and whether it is the one that clients have seen.
 
-A trail alone proves little, because whoever may write the files can rewrite all of them. A head
-that a client has stored names one entry, and so all before it: if the trail has that entry with
-that hash, nothing before it was changed, added or removed since the client saw it. Every head must
-match: one that was seen after a rewrite matches the rewritten trail. Entries after the last stored
-head are not proved."""
+A trail alone proves little, because whoever may write the files can rewrite all of them. The proof
+comes from the heads that clients have stored. A head is an entry's number and hash, and the hash
+covers all earlier entries. So if the trail has that entry with that hash, nothing before it was
+changed, added or removed since the client saw it.
+
+Every stored head must match, because a head that was seen after a rewrite matches the rewritten
+trail. Entries after the last stored head are not proved.
+"""
 
 from __future__ import annotations
 
@@ -34,21 +37,21 @@ class Verdict(msgspec.Struct, kw_only=True):
     until: str = ""
     problems: list[str] = []
     proved: int = 0
-    """The last entry that a stored head proves; 0: no stored head belongs to this trail."""
+    """The number of the last entry that a stored head proves, or 0 if no head proves any."""
     removed_by: int = 0
-    """The entry that records the removal of those before `first`; 0: none were removed. If its
-    number is greater than `proved`, it proves nothing: somebody else may have removed them and
-    written it."""
+    """The number of the entry that records the removal of the entries before `first`, or 0 if there
+    is none. If this number is greater than `proved`, the record can't be trusted: an attacker may
+    have removed the entries and written the record."""
     removed_at: str = ""
-    """The time of that entry."""
+    """The time of the entry `removed_by`."""
     incomplete: int = 0
-    """Bytes of an incomplete line at the very end: a broker that crashed, or is writing at the
-    moment, leaves one. It is no entry yet, so no head names it."""
+    """The size in bytes of an incomplete line at the end of the trail. A broker leaves such a line
+    if it has crashed or is writing right now. The line is not an entry yet, so no head names it."""
     other_trails: int = 0
     """The number of stored heads that belong to other brokers' trails."""
     unchecked_until: str = ""
-    """Heads seen up to this time were dropped and could not be compared, so a rewrite before it may
-    go unnoticed. Empty: all heads were compared."""
+    """Clients have dropped the heads that they saw up to this time, so an earlier rewrite may go
+    unnoticed. Empty if no head was dropped."""
 
     @property
     def sound(self) -> bool:
@@ -74,7 +77,7 @@ def read_trail(directory: Path) -> Iterator[tuple[Path, Read]]:
 def verify(
     directory: Path, heads: Iterable[KeptHead] = (), *, witnesses: Sequence[HeadFile] = ()
 ) -> Verdict:
-    """Read a whole trail and compare it with single `heads`, and with all heads of `witnesses`."""
+    """Check a whole trail against the given `heads` and all heads in the files `witnesses`."""
     found = Verdict()
     heads = {*heads, *(head for witness in witnesses for head in witness.heads)}
     runs = {run for witness in witnesses for run in witness.earlier}
@@ -94,7 +97,7 @@ def verify(
 
 
 def _follow(found: Verdict, directory: Path, hashes: dict[int, str]) -> None:
-    """Check the chain, and fill in the `hashes` of the entries with these numbers."""
+    """Check the hash chain, and fill in `hashes` for the entry numbers that are its keys."""
     chain: Chain | None = None
     before: tuple[int, str] = (0, "")
     removed: dict[tuple[int, str], Entry] = {}

@@ -34,8 +34,10 @@ class Login(NamedTuple):
 
 
 class Logins:
-    """Issues and checks tokens. They are stored by their digests, so that the duration of a look-up
-    reveals nothing about them."""
+    """Issues and checks login tokens.
+
+    Tokens are stored by their digests, so that the timing of a look-up reveals nothing about them.
+    """
 
     link_lifetime: ClassVar[float] = limits.HTTP_LINK_LIFETIME
     """Seconds for which a link is valid. The broker of `ciphermq dev` has a longer time."""
@@ -46,8 +48,11 @@ class Logins:
         is_administrator: Callable[[str], bool],
         audit: AuditTrail | None = None,
     ) -> None:
-        """`is_administrator` is called for each check, since the rules may change; `audit` records
-        logins."""
+        """Start without any links or logins.
+
+        `is_administrator` is called at each check, because the access rules may change. Logins are
+        recorded in `audit`.
+        """
         self._now_ms = now_ms
         self._is_administrator = is_administrator
         self._audit = audit or NoTrail()
@@ -59,8 +64,7 @@ class Logins:
         return self._add(self._links, client, self.link_lifetime)
 
     def log_in(self, token: str, address: str) -> str | None:
-        """Exchange a link's token for a key; None when the token was used, has expired or never
-        existed."""
+        """Exchange a link's token for a key, or return None if it is used, expired or unknown."""
         login = self._links.pop(_digest(token), None)
         if login is None or not self._is_valid(login):
             return None
@@ -68,7 +72,7 @@ class Logins:
         return self._add(self._keys, login.client, HTTP_LOGIN_LIFETIME)
 
     def client(self, key: str) -> str | None:
-        """The client that this key belongs to; None when the key is not valid."""
+        """Return the client that this key belongs to, or None if the key is not valid."""
         login = self._keys.get(_digest(key))
         return login.client if login is not None and self._is_valid(login) else None
 

@@ -17,7 +17,8 @@ from prometheus_client.registry import Collector
 from ciphermq._common.telemetry import Histogram
 
 MEDIA_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-"""The supported versions of prometheus-client have no common name for this value."""
+"""The content type of the metrics page. It is spelt out here because the supported versions of
+prometheus-client have no common constant for it."""
 
 
 class Family(NamedTuple):
@@ -35,7 +36,7 @@ Values = Sequence[tuple[tuple[str, ...], float]]
 
 
 def full_name(prefix: str, family: Family) -> str:
-    """The metric's name as it is exported and queried."""
+    """Return the metric's name as it is exported and queried."""
     return prefix + family.name + ("_total" if family.kind == "counter" else "")
 
 

@@ -27,19 +27,20 @@ _PROXY_HEADERS: Final = ("forwarded", "via", "x-forwarded-for", "x-forwarded-hos
 
 
 def check_reader(request: Request, names: Collection[str] = ()) -> None:
-    """Check a request for metrics or health: only browsers must use a host name that is allowed
-    here (`names` are allowed too).
+    """Check a request for metrics or health, by applying `check_browser` if a browser sent it.
 
-    Scrapers may know this machine by any name. They are distinguished from browsers by the
-    ``Accept-Language`` header, which browsers always send.
+    Scrapers may know this machine by any name, so their requests are not checked. A browser is
+    recognised by the ``Accept-Language`` header, which browsers always send, or by ``Origin``.
     """
     if "accept-language" in request.headers or "origin" in request.headers:
         check_browser(request, names)
 
 
 def check_browser(request: Request, names: Collection[str] = ()) -> None:
-    """Check a request of the page: raises `Refusal` unless its host and origin are this
-    server's."""
+    """Raise `Refusal` unless the request's ``Host`` and ``Origin`` name this server.
+
+    `names` are further host names that the operator has allowed.
+    """
     host = request.headers.get("host", "")
     if not _is_ours(_hostname(host), names):
         raise Refusal(
@@ -53,7 +54,7 @@ def check_browser(request: Request, names: Collection[str] = ()) -> None:
 
 
 def is_near(request: Request) -> bool:
-    """Whether a request comes from this machine, as far as that can be determined.
+    """Return whether a request comes from this machine, as far as that can be determined.
 
     Behind a reverse proxy all requests come from this machine. So the request must ask for a
     loopback name and have no header that a proxy adds.
@@ -93,5 +94,5 @@ def _machine() -> frozenset[str]:
 
 
 BROKER_HEADER: Final = "CipherMQ-Broker"
-"""The header that identifies the answering broker: of two brokers on one machine, only one can have
-the port."""
+"""The response header that identifies the broker. With two brokers on one machine, only one gets
+the HTTP port, so a caller must be able to tell which one has answered."""

@@ -1,7 +1,8 @@
 """Sorts and pages tables that are too long to send whole.
 
-A request chooses with ``sort.TABLE=COLUMN`` (``-COLUMN``: descending), ``page.TABLE=NUMBER`` (from
-1) and ``rows=NUMBER``. An invalid value counts as none, so that an old bookmark still opens.
+A request chooses the order with ``sort.TABLE=COLUMN`` (or ``-COLUMN`` for descending), the page
+with ``page.TABLE=NUMBER`` (from 1), and the page size with ``rows=NUMBER``. An invalid value is
+ignored, so that an old bookmark still opens.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ class TableField(Generic[_T]):
         view: str = "",
         sortable: bool = True,
     ) -> None:
-        """`sortable`: False for a value that is too costly to compute for all items."""
+        """Define a column. Pass ``sortable=False`` if `value` is too costly to call for
+        all items."""
         self.column = Column(title, kind, view, sortable)
         self.value = value
 
@@ -57,8 +59,8 @@ async def paged_table(
 
     Args:
         title: The table's heading.
-        fields: Its columns. The first one orders rows that are otherwise equal.
-        items: One for each row of the whole table.
+        fields: The table's columns. The first column breaks ties in the sort order.
+        items: One item for each row of the whole table.
         query: The request's query.
         name: Identifies the table in `query`.
         sort: The order if `query` names none.
@@ -95,7 +97,10 @@ def _number(text: str | None, default: int, *, most: int) -> int:
 
 
 def _order(field: TableField[_T], first: TableField[_T], *, descending: bool) -> _SortOrder:
-    """Rows without a value come last in either direction, and text is compared without case."""
+    """Return the order for sorting by `field`, with ties broken by the field `first`.
+
+    Rows without a value come last in either direction, and text is compared without case.
+    """
     reverse = descending and field.column.kind in ("text", "name")
     sign = -1 if descending else 1
 
@@ -109,7 +114,10 @@ def _order(field: TableField[_T], first: TableField[_T], *, descending: bool) ->
 
 
 async def _select(items: Sequence[_T], order: _SortOrder, skip: int, count: int) -> list[_T]:
-    """Return `count` items after the first `skip`, sorting in slices that don't delay messages."""
+    """Return `count` items after the first `skip`, in sorted order.
+
+    The items are sorted in slices, so that the event loop can handle messages in between.
+    """
     runs = []
     for start in range(0, len(items), _SLICE):
         # The position settles ties, so that items themselves are never compared.

@@ -1,4 +1,4 @@
-"""Serves the health checks and the metrics of a client's program, at the broker's paths."""
+"""Serves the health checks and metrics of a client program, at the same paths as the broker."""
 
 from __future__ import annotations
 

@@ -37,15 +37,17 @@ HTTP_BODY: Final = 16 * limits.KIB  # limit
 PLAIN: Final = "text/plain; charset=utf-8"
 JSON: Final = "application/json"
 _RECORDED_PATH: Final = 100
-"""Characters of a refused request's path that are recorded. Unauthenticated peers choose the
-path."""
+"""How many characters of a refused request's path go into the audit trail. The length is limited
+because unauthenticated peers choose the path."""
 _MAX_ACCEPTS: Final = 8
-"""Connections accepted in one iteration of the event loop. An evicted connection keeps its
-descriptor for two more iterations, and a new one needs as many to have its request read."""
+"""The most connections to accept in one iteration of the event loop. An evicted connection keeps
+its descriptor for two more iterations, and a new connection needs two iterations until its request
+is read. So a larger burst would use up descriptors and evict connections unread."""
 _ACCEPT_PAUSE: Final = 1.0
 """Seconds until the next attempt to accept after descriptors ran out."""
 _MAX_DISCARDED: Final = limits.MIB
-"""Bytes of a refused request that are still read, so that an endless one can't occupy the loop."""
+"""The most bytes to read and discard from a refused request, so that an endless request can't
+occupy the event loop."""
 _NO_FAMILY: Final = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL})
 
 _log = get_logger("http")
@@ -75,7 +77,7 @@ class Response(msgspec.Struct, frozen=True):
 
 
 Handler = Callable[[Request], Awaitable[Response]]
-"""Returns the response, or raises a `Refusal`."""
+"""A function that answers a request: it returns the response, or raises a `Refusal`."""
 
 
 class Refusal(Exception):
@@ -87,12 +89,12 @@ class Refusal(Exception):
 
 
 def text(status: HTTPStatus, sentence: str) -> Response:
-    """A response of one line of text, for people."""
+    """Return a response with one line of text, for people to read."""
     return Response(f"{sentence}\n".encode(), status=status)
 
 
 def as_json(value: object, status: HTTPStatus = HTTPStatus.OK) -> Response:
-    """A JSON response, for programs."""
+    """Return a JSON response, for programs to read."""
     return Response(msgspec.json.encode(value), JSON, status)
 
 
@@ -102,8 +104,10 @@ class HttpServer:
     def __init__(
         self, host: str, port: int, handler: Handler, audit: AuditTrail | None = None
     ) -> None:
-        """An empty `host` means every IPv4 and IPv6 address, port 0 any free port. `audit` records
-        refused requests."""
+        """Prepare the server. Refused requests are recorded in `audit`.
+
+        An empty `host` means every IPv4 and IPv6 address, and port 0 means any free port.
+        """
         self._audit = audit or NoTrail()
         self.host = host
         self._port = port
@@ -113,7 +117,7 @@ class HttpServer:
         self._reading: dict[asyncio.Task[None], None] = {}
         """The tasks of connections that have not sent a complete request, the oldest first."""
         self._answering: dict[asyncio.Task[None], None] = {}
-        """The tasks of the other connections, the oldest first."""
+        """The tasks of connections whose request is complete and being answered, oldest first."""
 
     async def start(self) -> None:
         """Start to listen. Raises `ListenFailed` if that is not possible."""
@@ -130,7 +134,8 @@ class HttpServer:
 
     @property
     def port(self) -> int:
-        """The port it listens on: the given one, or the one that the system chose for port 0."""
+        """The port that the server listens on. For port 0, this is the port that the
+        system chose."""
         return self._port
 
     async def close(self) -> None:
@@ -166,9 +171,13 @@ class HttpServer:
             task.add_done_callback(partial(self._forget, sock))
 
     def _evict(self) -> None:
-        """Close the oldest connection that has not sent its request. A connection that is being
-        answered is closed only if those are the majority, as when clients don't read their
-        responses: a new connection needs time to send its request."""
+        """Close one connection to make space for a new one.
+
+        Normally this is the oldest connection that has not sent its request. But if at least half
+        of the connections are being answered, as when clients don't read their responses, the
+        oldest of those is closed. Otherwise new connections would be evicted before they could send
+        a request.
+        """
         tasks = self._reading if len(self._reading) > len(self._answering) else self._answering
         oldest = next(iter(tasks))
         del tasks[oldest]
@@ -201,8 +210,8 @@ class HttpServer:
                     await _discard_rest(sock)
 
     def _protect(self, task: asyncio.Task[None] | None) -> None:
-        """Protect the connection of `task`, whose request is complete, from eviction by idle
-        ones."""
+        """Mark the connection of `task` as being answered, so that idle connections don't
+        evict it."""
         if task is not None and task in self._reading:
             del self._reading[task]
             self._answering[task] = None
@@ -270,8 +279,11 @@ async def _read(connection: h11.Connection, sock: socket.socket, peer: str) -> R
 
 
 async def _discard_rest(sock: socket.socket) -> None:
-    """Read the rest of a refused request: closing a socket with unread bytes resets the connection,
-    and the answer would be lost."""
+    """Read and discard the rest of a refused request.
+
+    Closing a socket with unread bytes resets the connection, and the client would lose our
+    response.
+    """
     sock.shutdown(socket.SHUT_WR)
     left = _MAX_DISCARDED
     while left > 0 and (data := await asyncio.get_running_loop().sock_recv(sock, HTTP_HEAD)):

@@ -43,7 +43,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import Refused
 
 HTTP_HISTORY_STEP: Final = 10.0  # limit
-"""Interval between two samples for the page's charts, which cover an hour."""
+"""Interval between two samples for the charts on the operators' page, which cover an hour."""
 
 
 _log = get_logger("http")
@@ -89,11 +89,11 @@ class History:
         return Chart(title, unit, self.step, lines, self.end_ms)
 
     def values(self, name: str) -> list[float | None]:
-        """The past values of a metric, the oldest first."""
+        """Return the sampled values of a metric, oldest first."""
         return [seen.get(name) for seen in self._samples][1:]
 
     def rates(self, name: str) -> list[float | None]:
-        """The past rates of a total, per second, the oldest first."""
+        """Return the per-second rates of a growing total between samples, oldest first."""
         totals = [seen.get(name) for seen in self._samples]
         return [
             None if before is None or after is None else max(0.0, after - before) / self.step
@@ -119,8 +119,8 @@ _POLICY: Final = (
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     "require-trusted-types-for 'script'; trusted-types 'none'"
 )
-"""The page may load nothing from other hosts and nothing inline, and can't turn text into HTML
-(trusted types)."""
+"""The Content Security Policy. The page may load nothing from other hosts, may run nothing inline,
+and can't turn text into HTML (trusted types)."""
 _HEADERS: Final = (
     ("Content-Security-Policy", _POLICY),
     ("Cross-Origin-Opener-Policy", "same-origin"),
@@ -165,8 +165,12 @@ class Site:
         how_to_log_in: str = "",
         content: str,
     ) -> None:
-        """`views`: by name, each with the text of its link; `open_here`: users of this machine may
-        read without a login; `content`: why the page shows no message's content."""
+        """Set up the site.
+
+        `views` maps each view's name to the text of its link and the function that computes it. If
+        `open_here` is true, users of this machine may read without a login. `content` is the text
+        that explains why the page shows no message contents.
+        """
         self._name = name
         self._views = views
         self._actions = actions or {}
@@ -179,7 +183,7 @@ class Site:
         self._cached: dict[tuple[str, str], _CachedView] = {}
 
     async def answer(self, request: Request) -> Response:
-        """Answer a request; raises a `Refusal`."""
+        """Return the response to a request, or raise a `Refusal`."""
         origin.check_browser(request, self._hosts)
         try:
             response = await self._respond(request)
@@ -249,8 +253,8 @@ class Site:
         act = self._actions.get(request.path.removeprefix("/do/"))
         if act is None:
             raise Refusal(HTTPStatus.NOT_FOUND, "There is no such action")
-        # The action goes on when the browser disconnects: otherwise half a change could remain,
-        # without a record.
+        # The action runs in its own task, so that it finishes even if the browser disconnects.
+        # Otherwise a change could be left half done and unrecorded.
         task = asyncio.get_running_loop().create_task(act(client, members.get("name", "")))
         self._acting.add(task)
         task.add_done_callback(self._acted)
@@ -272,7 +276,7 @@ class Site:
 
 
 def _body(request: Request) -> dict[str, str]:
-    # A form on another site can send text, but not with this content type.
+    # Requiring JSON blocks cross-site forms: a form can post text, but not with this content type.
     if request.headers.get("content-type") != JSON:
         raise Refusal(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, f"{JSON} is expected")
     try:

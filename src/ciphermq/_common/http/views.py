@@ -48,7 +48,7 @@ class Chart(msgspec.Struct, frozen=True):
     step_seconds: float
     lines: dict[str, list[float | None]]
     end_ms: int = 0
-    """The time of the last values; 0: now."""
+    """The time of the last values in milliseconds since 1970, or 0 for now."""
 
 
 class Column(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -61,8 +61,11 @@ class Column(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class PageAction(msgspec.Struct, frozen=True):
-    """An action that an administrator can perform on a row, whose first value names the object, or
-    on a view, whose title names it."""
+    """An action that an administrator can perform on an object, such as a queue.
+
+    On a table, the object is named by the row's first value. On a view, it is named by the view's
+    title.
+    """
 
     name: str
     label: str
@@ -91,10 +94,10 @@ class Table(msgspec.Struct, frozen=True, omit_defaults=True):
     """The text shown when there are no rows."""
     note: str = ""
     total: int = 0
-    """The number of all rows, when only some of them are included."""
+    """The number of rows in the whole table, if `rows` has only some of them."""
     actions: list[PageAction] = []
     paging: Paging | None = None
-    """None: the browser sorts and pages the rows that are included."""
+    """Which page `rows` is, or None if the browser should sort and page `rows` itself."""
 
 
 class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -109,11 +112,12 @@ class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the page offers a search for names, which it sends in the query as ``filter``."""
     actions: list[PageAction] = []
     parent: str = ""
-    """The view that lists the object of this one."""
+    """The name of the view that lists this view's object, such as the list of queues for a queue.
+    """
 
 
 MakeView = Callable[[Mapping[str, str]], Coroutine[Any, Any, PageView]]
-"""Makes a view from the request's query. Raises a kind of `Refused`."""
+"""A function that builds a view from the request's query. It may raise a subclass of `Refused`."""
 Act = Callable[[str, str], Coroutine[Any, Any, str]]
-"""Performs an action, given the administrator and the row's name, and returns a description of the
-result. Raises a kind of `Refused`."""
+"""A function that performs an action, given the administrator and the row's name. It returns a
+description of the result, or raises a subclass of `Refused`."""

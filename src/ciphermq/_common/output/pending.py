@@ -1,7 +1,8 @@
 """Records a write before it begins, so that the run after a crash can identify its bytes.
 
-An offset is not enough, since another program may have written there since. The record has a
-checksum for each page of the file, because a kill or a power cut ends a write between two pages.
+Recording only the offset is not enough, because another program may have written there since the
+crash. So the record has a checksum for each page of the write. A kill or a power cut interrupts a
+write at a page boundary, so the checksums also identify a partial write.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from zlib import crc32
 from ciphermq._common import limits
 
 PAGE: Final = 4 * limits.KIB
-"""Divides the page size of every system."""
+"""The unit for checksums, in bytes. The page size of every system is a multiple of it."""
 
 _CHUNK: Final = 8 * limits.MIB
 """The bytes of one read or write. A multiple of `PAGE`."""
@@ -32,11 +33,12 @@ _CREATE: Final = """
 """
 
 Chunks = Callable[[int], Iterator[bytes]]
-"""Yields the content to write at an offset. Each chunk but the last ends with a page."""
+"""A function that is given a file offset and yields the content to write there. Every chunk but the
+last ends at a page boundary of the file."""
 
 
 def read_chunks(descriptor: int, start: int, offset: int) -> Iterator[bytes]:
-    """Read a file from `start` on, as `Chunks` for `offset`."""
+    """Read a file from position `start`, in `Chunks` that are aligned for writing at `offset`."""
     while chunk := os.pread(descriptor, _CHUNK - offset % PAGE, start):
         start += len(chunk)
         offset += len(chunk)
@@ -65,7 +67,8 @@ class PendingWrite(NamedTuple):
         return cls(inode, offset, size, bytes(checksums))
 
     def found_in(self, descriptor: int) -> int:
-        """Return how many bytes of this write are in their place in a file."""
+        """Return how many bytes from the start of this write are present in the file at
+        its offset."""
         at = self.offset
         for (checksum,) in struct.iter_unpack(">I", self.checksums):
             size = min(PAGE - at % PAGE, self.offset + self.size - at)
@@ -79,12 +82,13 @@ class PendingWrite(NamedTuple):
 class PendingWriteRow:
     """The stored `PendingWrite` of one file.
 
-    The database's owner deletes the row with a trigger on its own commit. An earlier release then
-    deletes it too, so the row never describes bytes that were acked.
+    The code that owns the database deletes the row through a trigger, which fires when it commits
+    the messages. The trigger also fires if an earlier release uses the database, so the row never
+    describes bytes that were acked.
     """
 
     def __init__(self, database: sqlite3.Connection, path: str) -> None:
-        """`database` is in autocommit mode."""
+        """Create the table if it is missing. `database` must be in autocommit mode."""
         self._database = database
         self._path = path
         database.execute(_CREATE)

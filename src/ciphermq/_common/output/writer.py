@@ -1,12 +1,13 @@
 """Appends received messages to the file that a path names, whatever other programs do to it.
 
-The writer remembers no offset. It appends with ``O_APPEND``, syncs, and then checks that the path
-still names that file and that the bytes are still there. If not, it writes them again, to the file
-that the path names now. Only then may the messages be acked.
+The writer keeps no offset between writes. It appends with ``O_APPEND``, syncs, and then checks that
+the path still names the same file and that the bytes are still there. If not, it writes the bytes
+again, to the file that the path names now. Only then may the messages be acked.
 
-The writer removes only bytes that it has identified as its own and unacked: by comparing them while
-it runs, and by a `PendingWrite` after a crash. What another program has appended after such bytes
-moves up. It waits in ``.NAME.ciphermq-tail`` meanwhile, so that a crash can't lose it.
+The writer removes only bytes that it has identified as its own and unacked. While running, it
+identifies them by comparing them, and after a crash by a `PendingWrite`. If another program has
+appended data after such bytes, that data is moved up to close the gap. During the move it is saved
+in ``.NAME.ciphermq-tail``, so that a crash can't lose it.
 """
 
 from __future__ import annotations
@@ -25,16 +26,20 @@ from ciphermq._common.output.pending import PAGE, Chunks, PendingWrite, PendingW
 from ciphermq.errors import StoreError
 
 _ATTEMPTS: Final = 5
-"""How often a write is attempted while another program changes the file each time."""
+"""How many times a write is attempted if another program keeps changing the file."""
 
 _LAST_WRITER: Final = "user.ciphermq.writer"
-"""The extended attribute that names a file's last receiver. After a crash, a receiver without the
-pending write may have written the same bytes to the same place, and acked them. The inode doesn't
-tell, because a new file often gets that of a deleted one."""
+"""The extended attribute that names the last receiver to write to a file. After a crash, another
+receiver that doesn't know our pending write may have written the same bytes to the same place, and
+acked them. We must not remove those bytes. The inode can't show this, because a new file often gets
+the inode of a deleted one."""
 
 
 def forget_writer(descriptor: int) -> None:
-    """Keep a killed receiver's next run from taking what is written to this file for its own."""
+    """Remove the attribute that names the file's last receiver.
+
+    When a killed receiver runs again, it then won't mistake newer bytes for its own pending write.
+    """
     if hasattr(os, "removexattr"):
         with suppress(OSError):
             os.removexattr(descriptor, _LAST_WRITER)
@@ -42,7 +47,7 @@ def forget_writer(descriptor: int) -> None:
 
 
 class FileWriter:
-    """The only receiver that writes to a path. Its methods raise `StoreError`."""
+    """Appends to a path, and locks other receivers out. Its methods raise `StoreError`."""
 
     def __init__(
         self,
@@ -60,7 +65,7 @@ class FileWriter:
             in_use: The error message if another receiver has the file.
             lines: Whether a write must begin on a new line.
             pending: Where each write is recorded before it begins.
-            name: Distinguishes this receiver from those with another `pending`.
+            name: Identifies this receiver among receivers that record their writes elsewhere.
         """
         self._path = path
         self._in_use = in_use
@@ -72,21 +77,23 @@ class FileWriter:
 
     @property
     def descriptor(self) -> int:
-        """The file that was opened last, for reading."""
+        """The descriptor of the most recently opened file, for reading."""
         return self._file.fd
 
     def recover(self, *, keep_complete: bool = False) -> bytes:
-        """Remove what a killed run has written and not committed, also from a file that was renamed
-        within its directory since. With `keep_complete`, only an incomplete write is removed.
+        """Remove the bytes that a killed run wrote but did not commit.
 
-        Returns the bytes of a complete write that stays in a renamed file.
+        They are removed even if the file has since been renamed within its directory. With
+        `keep_complete`, only an incomplete write is removed.
+
+        Returns the bytes of a complete write that was kept in a renamed file, or else no bytes.
         """
         kept = b""
         with self._explained():
             if self._pending is not None and (write := self._pending.load()) is not None:
                 self._remove_pending(self._file, write, keep_complete=keep_complete)
                 if (renamed := self._renamed_file(write.inode)) is not None:
-                    # The file may be read-only by now, or another receiver's.
+                    # The renamed file may be read-only by now, or locked by another receiver.
                     with (
                         suppress(PermissionError, BlockingIOError),
                         closing(_OpenFile(renamed)) as file,
@@ -100,7 +107,7 @@ class FileWriter:
     def _remove_pending(
         self, file: _OpenFile, write: PendingWrite, *, keep_complete: bool
     ) -> bytes:
-        """Return the write's bytes if they stay because of `keep_complete`."""
+        """Remove the pending `write` from `file`. If `keep_complete` keeps it, return its bytes."""
         found = write.found_in(file.fd)
         if keep_complete and found == write.size:
             system.sync_data(file.fd)
@@ -111,7 +118,9 @@ class FileWriter:
 
     def _was_last_writer(self, file: _OpenFile, write: PendingWrite) -> bool:
         if file.writer() is None:
-            file.set_writer(b"")  # if this succeeds, the killed run would have left its name too
+            # Test whether the file supports the attribute. If it does, the killed run would have
+            # left its name, so the file is not that run's.
+            file.set_writer(b"")
         writer = file.writer()
         return file.inode == write.inode if writer is None else writer == self._name
 
@@ -130,7 +139,7 @@ class FileWriter:
     def append(self, content: bytes | Path) -> int:
         """Append bytes or the content of a file, and return the offset of their end.
 
-        They are then on the disk, contiguous, in the file that the path names.
+        On return, the bytes are on the disk, in one piece, in the file that the path names.
         """
         with self._explained(), _chunks_of(content) as chunks:
             for _ in range(_ATTEMPTS):
@@ -145,7 +154,8 @@ class FileWriter:
     def _follow_path(self) -> None:
         if not self._file.is_at_path():
             former = self._file
-            former.unlock()  # /dev/stdout names a deleted file again
+            # Unlock first, because a path such as /dev/stdout can open the same deleted file again.
+            former.unlock()
             self._file = _OpenFile(self._path, may_be_nameless=False)
             former.close()
             self._file.set_writer(self._name)
@@ -184,7 +194,8 @@ class FileWriter:
             self._pending.store(PendingWrite.of(chunks, self._file.inode, offset))
 
     def _undo(self, chunks: Chunks, extents: list[range]) -> None:
-        """Remove those extents that still have their part of `chunks`."""
+        """Remove the byte ranges `extents` from the file, if they still hold what we
+        wrote there."""
         start = sum(map(len, extents))
         for extent in reversed(extents):
             start -= len(extent)
@@ -216,7 +227,7 @@ def _chunks_of(content: bytes | Path) -> Iterator[Chunks]:
 
 
 def _parts(chunks: Iterable[bytes], start: int, size: int) -> Iterator[tuple[int, bytes]]:
-    """Yield `size` bytes of `chunks` from `start` on, in parts with their distance from `start`."""
+    """Yield the `size` bytes of `chunks` that begin at `start`, as (offset from `start`, part)."""
     at = -start
     for chunk in chunks:
         if at >= size:
@@ -229,17 +240,22 @@ class _OpenFile:
     """A file that is open for appending, and locked against other receivers."""
 
     def __init__(self, path: Path, *, may_be_nameless: bool = True) -> None:
-        """`may_be_nameless`: a temporary file that is passed as /dev/stdout never had a name."""
+        """Open and lock the file.
+
+        With `may_be_nameless`, a file that already has no name doesn't count as deleted. A
+        temporary file that is passed as /dev/stdout is such a file.
+        """
         self._path = path
         real = path.resolve()
         self._tail = real.with_name(f".{real.name}.ciphermq-tail")
-        # A new file is private, because its messages were sealed on the way here.
+        # A new file is readable only by its owner, because it holds messages that were encrypted in
+        # transit.
         self.fd = disk.claim(path)
         try:
             fcntl.fcntl(self.fd, fcntl.F_SETFL, os.O_APPEND)
             opened = os.fstat(self.fd)
             if opened.st_nlink:
-                disk.sync_name(real)  # the program that made the file may not have done it
+                disk.sync_name(real)  # the program that created the file may not have synced it
         except OSError:
             self.close()
             raise
@@ -262,7 +278,10 @@ class _OpenFile:
             os.write(self.fd, b"\n")
 
     def write(self, data: bytes, extents: list[range]) -> None:
-        """Append `data`, and add the offsets that it got to `extents`, even if a part fails."""
+        """Append `data`, and add the byte ranges that it occupies to `extents`.
+
+        If a write fails midway, `extents` still has the ranges that were written.
+        """
         view = memoryview(data)
         while view:
             written = os.write(self.fd, view)
@@ -274,7 +293,10 @@ class _OpenFile:
             extents.append(range(start, end))
 
     def remove(self, offset: int, size: int, on_removed: Callable[[], None]) -> None:
-        """Remove some bytes, and call `on_removed` before later bytes take their place."""
+        """Remove `size` bytes at `offset`, and move the rest of the file up.
+
+        `on_removed` is called after the removal and before the rest is written back.
+        """
         saved_until = offset + size
         for _ in range(_ATTEMPTS):
             if self.size > saved_until:
@@ -304,7 +326,8 @@ class _OpenFile:
             raise
 
     def restore_tail(self) -> None:
-        # In a shared directory, another user could have made that file.
+        # Append the saved tail only if the tail file is ours. In a shared directory, another user
+        # could have created a file of that name.
         if not os.path.lexists(self._tail) or self._tail.lstat().st_uid != os.geteuid():
             return
         with _chunks_of(self._tail) as chunks:
@@ -331,5 +354,7 @@ class _OpenFile:
 
     def close(self) -> None:
         descriptor = self.fd
-        self.fd = -1  # a thread that is still copying must not reach another file of that number
+        # A thread may still be copying. It must not reach another file that reuses this
+        # descriptor's number.
+        self.fd = -1
         os.close(descriptor)

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 REFUSALS_REMEMBERED: Final = 200  # limit
-"""Recently refused clients and addresses that the page lists."""
+"""How many recently refused clients and addresses the operators' page lists."""
 
 
 class Counters(Counter[str]):
@@ -20,7 +20,7 @@ class Counters(Counter[str]):
         super().__init__(dict.fromkeys(names, 0))
 
     def add(self, name: str, amount: int = 1) -> None:
-        """Raise the total `name`; a new one starts at 0."""
+        """Add `amount` to the total `name`. A new total starts at 0."""
         self[name] += amount
 
     def snapshot(self) -> dict[str, int]:
@@ -33,7 +33,7 @@ class Histogram:
     Only one thread may change it; others may read it."""
 
     def __init__(self, bounds: Sequence[float]) -> None:
-        """`bounds`: the upper bound of each bucket, in seconds, ascending."""
+        """Create empty buckets with the upper `bounds`, which are in seconds and ascending."""
         self.bounds = tuple(bounds)
         self.counts = [0] * (len(self.bounds) + 1)
         self.total = 0.0
@@ -59,8 +59,8 @@ class Refusals:
     """Counts refusals by their code, and keeps the latest ones with the peer that was refused. Not
     thread-safe.
 
-    A client that is refused repeatedly has one entry for each code, so that it can't evict the
-    others.
+    A client that is refused repeatedly has only one entry for each code, so that it can't evict the
+    entries of other clients.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
@@ -83,5 +83,5 @@ class Refusals:
             self._recent.popitem(last=False)
 
     def recent(self) -> list[RecentRefusal]:
-        """The latest refusals, the newest first."""
+        """Return the latest refusals, newest first."""
         return list(reversed(self._recent.values()))

@@ -17,7 +17,7 @@ _RESERVED: Final = frozenset({"timestamp", "level", "logger", "message", "except
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line."""
+    """Formats each record as one line of JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
         # A rotating file formats each record twice, first to know its size, and there may be
@@ -45,7 +45,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class ConsoleFormatter(logging.Formatter):
-    """``12:30:01 warning  message  key=value``, safe to show on a terminal."""
+    """Formats a record as ``12:30:01 warning  message  key=value``, safe to show on a terminal."""
 
     def format(self, record: logging.LogRecord) -> str:
         message, fields = parts(record)
@@ -61,13 +61,13 @@ class ConsoleFormatter(logging.Formatter):
 
 
 def parts(record: logging.LogRecord) -> tuple[str, dict[str, object]]:
-    """A record's event and fields; a record of another library only has its text."""
+    """Return a record's event and fields. Another library's record has its text and no fields."""
     parts: tuple[str, dict[str, object]] | None = getattr(record, RECORD_FIELDS, None)
     return parts if parts is not None else (record.getMessage(), {})
 
 
 def traceback_of(record: logging.LogRecord) -> str:
-    """The record's exception with its traceback; empty if it has none."""
+    """Return the record's formatted exception and traceback, or "" if it has none."""
     if record.exc_info and not record.exc_text:
         record.exc_text = logging.Formatter().formatException(record.exc_info)
     return record.exc_text or ""

@@ -1,4 +1,4 @@
-"""Keeps local variables, which hold payloads and keys, from the application's error tracker."""
+"""Hides local variables, which hold payloads and keys, from the application's error tracker."""
 
 from __future__ import annotations
 
@@ -11,15 +11,18 @@ _MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__loader__")
 """The globals by which tools find a frame's module and its source."""
 
 _FIRST_INSTRUCTION: Final = 0
-"""In a generator, it has the code's first line and no columns. Django's error report fails for a
-traceback that names no instruction."""
+"""The instruction offset for the copied tracebacks. In a generator, instruction 0 has the code's
+first line and no columns. Some offset is needed, because Django's error report fails for a
+traceback without one."""
 
 
 def remove_from(error: BaseException) -> None:
-    """Give an exception, its causes and its members tracebacks without variables.
+    """Replace the tracebacks of an exception, its causes and its group members by variable-free
+    ones.
 
-    The exception itself changes, since not every class can be copied. `traceback.clear_frames`
-    would leave out the frames that are still running, and close the suspended ones.
+    The exception is changed in place, because not every exception class can be copied.
+    `traceback.clear_frames` is no substitute: it skips frames that are still running, and closes
+    suspended ones.
     """
     waiting: list[BaseException | None] = [error]
     seen = set()
@@ -38,7 +41,7 @@ def remove_from(error: BaseException) -> None:
 
 
 def _template() -> Iterator[None]:
-    """The frame of a generator that has not started has no variables, and no caller."""
+    """Provide empty frames: a generator that has not started has no variables and no caller."""
     yield
 
 

@@ -31,7 +31,7 @@ _HIDDEN: Final = re.compile(r"passphrase|password|secret|token|private|payload|p
 _LONGEST_ID: Final = 32
 _LONGEST_TEXT: Final = 2000
 _CALLER: Final = 3
-"""The stack frames between the caller that logs and the call of the standard library."""
+"""The `stacklevel` that makes a record name the code that called `Logger`, not this module."""
 
 
 class Logger:
@@ -40,7 +40,7 @@ class Logger:
     __slots__ = ("_fields", "_logger")
 
     def __init__(self, logger: logging.Logger, fields: Mapping[str, Any]) -> None:
-        """`fields` are added to every event."""
+        """Wrap `logger`, and add `fields` to every event."""
         self._logger = logger
         self._fields = fields
 
@@ -51,16 +51,17 @@ class Logger:
         self._log(logging.INFO, event, fields)
 
     def warning(self, event: str, **fields: Any) -> None:
-        """Log an event that needs attention. `exc_info`: an exception, whose traceback is
-        logged."""
+        """Log an event that needs attention. Pass an exception as `exc_info` to log
+        its traceback."""
         self._log(logging.WARNING, event, fields)
 
     def error(self, event: str, **fields: Any) -> None:
-        """Log a failure. `exc_info` as for `warning`."""
+        """Log a failure. Pass an exception as `exc_info` to log its traceback."""
         self._log(logging.ERROR, event, fields)
 
     def critical(self, event: str, **fields: Any) -> None:
-        """Log an error that ends the program. `exc_info` as for `warning`."""
+        """Log an error that ends the program. Pass an exception as `exc_info` to log
+        its traceback."""
         self._log(logging.CRITICAL, event, fields)
 
     def exception(self, event: str, **fields: Any) -> None:
@@ -83,11 +84,11 @@ class Logger:
         cleaned = {
             key: clean(key, value) for key, value in (*self._fields.items(), *fields.items())
         }
-        # Escaped, since an application's handlers write it as it is: a line feed from the broker
-        # or a sender would forge a line of the log.
+        # An application's log handlers write the text as it is, so a line feed from the broker or a
+        # sender could forge a log line. Therefore the text is escaped.
         text = printable("".join(f" {key}={value}" for key, value in cleaned.items()))
-        # The event is in the format, by which tools group records. The fields are an argument:
-        # untrusted text in them may have a per cent sign.
+        # Tools group records by their format string, so the event goes there. The fields are passed
+        # as an argument, because untrusted text in them may contain a per cent sign.
         form = printable(event).replace("%", "%%") + "%s"
         extra = {RECORD_FIELDS: (event, cleaned)}
         try:
@@ -96,7 +97,8 @@ class Logger:
                     level, form, text, extra=extra, exc_info=exc_info, stacklevel=_CALLER
                 )
         except Exception as failure:  # noqa: BLE001 - of the application's code
-            # The handlers after the failed one have not got the record.
+            # One of the application's handlers or filters has raised, so later handlers never got
+            # the record. Print it to standard error instead.
             record = logging.LogRecord(self._logger.name, level, "", 0, form, (text,), exc_info)
             reason = "".join(traceback.format_exception_only(failure)).strip()
             setattr(record, RECORD_FIELDS, (event, cleaned | {"log_handler_failed": reason}))
@@ -104,12 +106,12 @@ class Logger:
 
 
 def get_logger(area: str, **fields: Any) -> Logger:
-    """The logger ``ciphermq.<area>``, which adds `fields` to every event."""
+    """Return the logger ``ciphermq.<area>``, which adds `fields` to every event."""
     return Logger(logging.getLogger(f"{ROOT}.{area}"), fields)
 
 
 def clean(key: str, value: Any) -> Any:
-    """`value` as it may be logged: without secrets and payloads, and with long text cut."""
+    """Return `value` in a form that is safe to log: no secrets or payloads, and long text cut."""
     if _HIDDEN.search(key.lower()):
         return "(hidden)"
     if value is None or isinstance(value, bool | int | float):

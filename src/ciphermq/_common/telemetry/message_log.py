@@ -1,8 +1,9 @@
 """Logs a line for each message that passes: published, delivered, acknowledged.
 
-With one log record and one queue entry for each line, logging would take longer than handling the
-messages. So a message's path only notes what happened. Hundreds of these notes become events
-together, which go to the log's thread in one record, and are formatted there.
+Creating and queueing a log record for each line would take longer than handling the messages. So
+the code that handles a message only appends a small tuple to a list. Hundreds of these tuples are
+then turned into events at once. They go to the logging thread in one record, and are formatted
+there.
 """
 
 from __future__ import annotations
@@ -34,16 +35,20 @@ terminals, or change the order in which text is displayed."""
 
 
 class MessageEvent(msgspec.Struct, gc=False):
-    """One event of a message; the line has the members in this order. Without `gc`, because there
-    are many events and they only refer to strings."""
+    """An event in the life of a message. The log line has the members in this order.
+
+    The class sets ``gc=False`` because there are many events, and they can't form reference cycles.
+    """
 
     what: ClassVar[str]
     """The value of `event`."""
     words: ClassVar[tuple[str, str, str]]
-    """The text of `message`: before the id, between id and place, and after the place, if the text
-    has one. The wording is that of CipherMQ 1.x, which people search their logs for."""
+    """The fixed parts of `message`: the text before the id, between the id and the place (an
+    exchange or a queue), and after the place. The wording is the same as in CipherMQ 1.x, because
+    people search their logs for it."""
     place: ClassVar[int] = 0
-    """The index of the place among the members that a subclass adds; 0: none."""
+    """The index of the exchange or queue among the members that a subclass adds, or 0 if the text
+    names neither."""
 
     timestamp: str
     level: str
@@ -131,7 +136,7 @@ KINDS: Final[tuple[type[MessageEvent], ...]] = (
 )
 
 _Note = tuple[float, type[MessageEvent], tuple[str | int, ...]]
-"""When something happened, what, and the members that this kind adds."""
+"""An event before formatting: its time, its class, and the values of that class's own members."""
 
 
 class MessageLog:
@@ -139,14 +144,15 @@ class MessageLog:
     logged."""
 
     def __init__(self, take: Callable[[list[MessageEvent]], None] | None = None) -> None:
-        """`take` is called with many events at a time; None: they are not logged."""
+        """Pass the events to `take`, many at a time. If `take` is None, nothing is logged."""
         self._take = take
         self.wanted = take is not None
         """Whether the events are logged; otherwise `note` does nothing."""
         self._notes: list[_Note] = []
 
     def note(self, kind: type[MessageEvent], *members: str | int) -> None:
-        """Note an event that happens now. `members`: those that `kind` adds, in their order."""
+        """Record an event that happens now. `members` are the values of `kind`'s own fields, in
+        order."""
         if self._take is None:
             return
         notes = self._notes

@@ -7,4 +7,4 @@ from typing import Final
 RECORD_FIELDS: Final = "ciphermq_fields"
 """The attribute with an event and its fields."""
 NOTES: Final = "ciphermq_notes"
-"""The attribute with many events of messages, which become one line each."""
+"""The attribute with a list of `MessageEvent` objects, which are written as one line each."""

@@ -28,16 +28,17 @@ _QUOTING_LIBRARIES: Final = (
     "sqlalchemy",
     "urllib3",
 )
-"""The beginnings of the modules whose log records and exceptions quote the values that they get."""
+"""Prefixes of the modules whose log records and exceptions quote the values passed to them."""
 
 _QUOTING_CATEGORIES: Final = ("graphql", "httplib", "query", "redis", "subprocess")
-"""The beginnings of the categories in which the SDK records the application's calls."""
+"""Prefixes of the breadcrumb categories in which the SDK records the application's calls."""
 
 _HARMLESS_DATA: Final = ("http.method", "http.request.method", "http.response.status_code")
 
 _FIRST_WORD: Final = re.compile(r"\s*([A-Za-z]*)")
 _START_OF_VALUES: Final = re.compile(r"""\n|: ["']""")
-"""Libraries quote values on the further lines of an exception's text, or after a colon."""
+"""Matches where quoted values begin in a library's exception text: after the first line, or after a
+colon."""
 
 
 def begin_call() -> None:
@@ -75,7 +76,8 @@ def _started_sdk() -> Any:
 
 
 def _without_payloads(event: dict[str, Any], _hint: object) -> dict[str, Any]:
-    # Without this key, the SDK would add the caller's stack with its variables after this step.
+    # If the event has no "threads" key, the SDK later adds the caller's stack with its variables.
+    # So make sure that the key exists.
     threads = event.setdefault("threads", {"values": []})
     exceptions = event.get("exception", {}).get("values", ())
     for owner in (*threads.get("values", ()), *exceptions):
