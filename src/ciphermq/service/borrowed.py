@@ -93,6 +93,9 @@ class BorrowedConnection:
     async def committed_async(self) -> None:
         """Do what `committed` does, on an asynchronous connection."""
 
+    def failed(self) -> None:
+        """An error has ended the connection's use. Does nothing after `committed`."""
+
     @contextmanager
     def transaction(self, begin: Begin = begin_in_postgres) -> Iterator[Any]:
         """A transaction without an Inbox's entry."""

@@ -1,21 +1,27 @@
 """A session's commit listeners, while the session's commits are only savepoints.
 
-`after_commit` waits for the real commit. A common pair of listeners notes the changed objects in
-`before_commit`, and acts on that note in `after_commit`. A further `before_commit` would replace
-the note. So without further changes, a commit of ours calls no listener, and the application's
-own leaves out those that keep such a note in the session. Others may have work that we can't see.
+`after_commit` waits for the real commit. So does a commit's `after_transaction_end`, in which an
+application may drop the work that it has deferred. `session_notes` protects that work from the
+other listeners.
+
+A common pair of listeners notes the changed objects in `before_commit`, and acts on that note in
+`after_commit`. A further `before_commit` would replace the note. So without further changes, a
+commit of ours calls no listener, and the application's own leaves out those that keep such a note
+in the session. Others may have work that we can't see.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from importlib import import_module
 from typing import Any, Final
+from weakref import WeakSet
 
 from ciphermq._common.telemetry import get_logger
+from ciphermq.service.orm.session_notes import SavedCommit, SessionNotes
 from ciphermq.service.orm.uncommitted_sends import note_decision
 
 _SELECT: Final = re.compile(r"\s*select\b", re.IGNORECASE)
@@ -30,8 +36,13 @@ class CommitListeners:
         self.is_over = False
         """Whether the real commit has come."""
         self._session = session
-        self._before = _StandIn(self, session, "before_commit", self._before_commit)
-        self._after = _StandIn(self, session, "after_commit", lambda: note_decision(session))
+        self._before = _StandIn(self, session, "before_commit", lambda _: self._before_commit())
+        self._after = _StandIn(self, session, "after_commit", self._savepoint_released)
+        self._end: _StandIn | None = None
+        self._notes = SessionNotes(session)
+        self._own_savepoints: WeakSet[Any] = WeakSet()
+        self._committing: object = None
+        """The session's outermost transaction that has committed last."""
         self._watchers: dict[str, Callable[..., None]] = {}
         self._noted_info: object = None
         """The session's `info` after the last `before_commit`; None: there was none."""
@@ -45,12 +56,47 @@ class CommitListeners:
 
     def has_after_commit(self) -> bool:
         """Whether `after_commit` would run code of the application's."""
-        return any(each is not note_decision for each in self._after.listeners)
+        return _has_applications(self._after.listeners)
 
     def after_commit(self) -> None:
-        """The real commit has happened."""
+        """Call the listeners that have waited for the real commit. An error stops no later call."""
         self.is_over = True
-        self._after.listeners(self._session)
+        if not (commits := self._notes.take()):
+            self._after.listeners(self._session)
+        with ExitStack() as calls:
+            for commit in reversed(commits):
+                calls.callback(self._call_after_commit, commit)
+
+    def after_rollback(self) -> None:
+        """Tell the listeners that the real transaction has undone the session's commits.
+
+        Otherwise a later session could do the work that was deferred outside this session.
+        """
+        self.is_over = True
+        session = self._session
+        ended = [each for commit in self._notes.take() for each in commit.ended]
+        if ended:
+            session.dispatch.after_rollback(session)
+            self._call_after_end(ended)
+            session.dispatch.after_soft_rollback(session, ended[-1])
+
+    def begin_savepoint(self) -> Any:
+        """Begin a nested transaction whose release counts as a commit for the application."""
+        self._notes.notice_losses()
+        savepoint = self._session.begin_nested()
+        self._own_savepoints.add(savepoint)
+        return savepoint
+
+    def save_notes(self, scope: Any) -> None:
+        """Protect the work deferred so far, unless the transaction `scope` is rolled back."""
+        if not self.is_over and self.has_after_commit():
+            self._notes.save(scope)
+            self._watch()
+
+    def hand_over(self) -> None:
+        """Leave `after_commit` to the application's own commit, which can't get lost notes back."""
+        if any(commit.lost for commit in self._notes.take()):
+            _warn_once(self._session.__class__)
 
     @contextmanager
     def own_commit(self) -> Iterator[None]:
@@ -62,17 +108,56 @@ class CommitListeners:
         finally:
             self._is_own_commit = former
 
-    def before_savepoint(self) -> None:
-        """Show the listeners the pending objects, which a savepoint of ours is about to flush."""
-        if self._are_paired() and self._has_pending():
+    def before_savepoint(self) -> bool:
+        """Show the listeners the pending objects, which a savepoint of ours is about to flush.
+
+        Returns whether the listeners were called.
+        """
+        is_needed = self._are_paired() and self._has_pending()
+        if is_needed:
             self._before_commit()
+        return is_needed
 
     def restore(self) -> None:
         """Leave the session as it was."""
         self._session.dispatch.after_commit = self._after.listeners
         self._session.dispatch.before_commit = self._before.listeners
+        if self._end is not None:
+            self._session.dispatch.after_transaction_end = self._end.listeners
         for name, watcher in self._watchers.items():
             import_module("sqlalchemy.event").remove(self._session, name, watcher)
+
+    def _savepoint_released(self, session: Any) -> None:
+        note_decision(session)
+        savepoint = session.get_nested_transaction()
+        if savepoint is not None:
+            if savepoint in self._own_savepoints:
+                self.save_notes(savepoint.parent)
+        elif not self.is_over and self.has_after_commit():
+            self.save_notes(None)
+            self._committing = session.get_transaction()
+            if self._end is None:
+                self._end = _StandIn(
+                    self, session, "after_transaction_end", self._transaction_ended
+                )
+
+    def _transaction_ended(self, _session: Any, transaction: Any) -> None:
+        if transaction is self._committing:
+            self._notes.commits[-1].ended.append(transaction)
+        else:
+            self._call_after_end([transaction])
+
+    def _call_after_commit(self, commit: SavedCommit) -> None:
+        with self._notes.as_at(commit):
+            try:
+                self._after.listeners(self._session)
+            finally:
+                self._call_after_end(commit.ended)
+
+    def _call_after_end(self, transactions: list[Any]) -> None:
+        if self._end is not None:
+            for transaction in transactions:
+                self._end.listeners(self._session, transaction)
 
     def _are_paired(self) -> bool:
         return bool(self._before.listeners) and self.has_after_commit()
@@ -110,7 +195,7 @@ class CommitListeners:
 
     def _call(self, listeners: list[Callable[[Any], object]]) -> None:
         session = self._session
-        if listeners and self._has_noted_objects:
+        if self._has_noted_objects and any(each not in self._note_takers for each in listeners):
             _warn_once(session.__class__)
         pending = {id(each) for each in (*session.new, *session.dirty, *session.deleted)}
         for listener in listeners:
@@ -126,6 +211,9 @@ class CommitListeners:
                 "after_flush_postexec": self._flushed,
                 "do_orm_execute": self._executes,
                 "after_rollback": self._rolled_back,
+                "after_soft_rollback": self._cleaned_up,
+                "after_transaction_create": self._began,
+                "after_begin": self._began,
             }
             for name, watcher in self._watchers.items():
                 import_module("sqlalchemy.event").listen(self._session, name, watcher)
@@ -145,25 +233,39 @@ class CommitListeners:
         if self._is_flush_noted:  # the commit has failed, so its note must be replaced
             self._is_flush_noted = False
             self._has_written = True
-        ours = note_decision, self._rolled_back
-        others = (*session.dispatch.after_rollback, *session.dispatch.after_soft_rollback)
-        if self._has_noted_objects and any(each not in ours for each in others):
-            _warn_once(session.__class__)  # such a listener drops the note of an earlier commit too
+        self._notes.undo(session.get_nested_transaction() or session.get_transaction())
+
+    def _cleaned_up(self, session: Any, _transaction: object) -> None:
+        events = [session.dispatch.after_rollback, session.dispatch.after_soft_rollback]
+        events.append(self._end.listeners if self._end else session.dispatch.after_transaction_end)
+        self._check_notes(events)
+
+    def _began(self, session: Any, transaction: Any, _connection: object = None) -> None:
+        if transaction.parent is None:
+            dispatch = session.dispatch
+            self._check_notes([dispatch.after_transaction_create, dispatch.after_begin])
+
+    def _check_notes(self, events: list[Any]) -> None:
+        """Look for work that the listeners of these events have dropped, or may have dropped."""
+        if self._notes.commits and any(map(_has_applications, events)):
+            self._notes.notice_losses()
+            if not self._notes.are_in_session():
+                _warn_once(self._session.__class__)
 
 
 class _StandIn:
     """Takes the place of one event's listeners in a session."""
 
     def __init__(
-        self, owner: CommitListeners, session: Any, name: str, instead: Callable[[], None]
+        self, owner: CommitListeners, session: Any, name: str, instead: Callable[..., None]
     ) -> None:
         self.owner = owner
         self.listeners = getattr(session.dispatch, name).for_modify(session.dispatch)
         self._instead = instead
         setattr(session.dispatch, name, self)
 
-    def __call__(self, _session: object) -> None:
-        self._instead()
+    def __call__(self, *arguments: object) -> None:
+        self._instead(*arguments)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.listeners, name)  # for `event.listen` on this session
@@ -173,6 +275,11 @@ def listeners_of(session: Any) -> CommitListeners | None:
     """None unless the session is in a block of a service's."""
     found = session.dispatch.before_commit
     return found.owner if isinstance(found, _StandIn) else None
+
+
+def _has_applications(listeners: Any) -> bool:
+    """Whether one of an event's listeners is not CipherMQ's own."""
+    return any(not str(getattr(it, "__module__", "")).startswith("ciphermq.") for it in listeners)
 
 
 def _values_in(session: Any) -> dict[int, object]:
@@ -202,7 +309,7 @@ def _outline(info: dict[object, Any]) -> object:
 def _warn_once(_sessions: object) -> None:
     """Each `sessionmaker` has a class of its own."""
     _log.warning(
-        "a session commits or rolls back several times in one transaction of the service, and "
-        "`after_commit` is called only once, so it may miss what `before_commit` has noted earlier",
-        remedy="commit once, or make the `before_commit` listener add to its earlier notes",
+        "a session goes on after its `commit()`, but `after_commit` waits for the service's real "
+        "commit. If another listener drops or replaces the deferred work meanwhile, it is lost",
+        remedy="keep such work in a list, set or dict in `session.info`, or commit only at the end",
     )

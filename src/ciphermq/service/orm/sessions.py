@@ -25,6 +25,7 @@ from ciphermq.client.sqlite import begin_as_a_write_would
 from ciphermq.service.borrowed import Begin, BorrowedConnection, begin_in_postgres
 from ciphermq.service.orm.commit_listeners import CommitListeners, listeners_of
 from ciphermq.service.orm.global_session import GlobalSession
+from ciphermq.service.orm.sqlite_cursors import read_ahead_on
 
 _OF_TRANSACTION: Final = ("isolation_level", "postgresql_deferrable", "postgresql_readonly")
 """Execution options that can't be set again inside a transaction."""
@@ -44,12 +45,14 @@ class BorrowedSession(BorrowedConnection):
         self._session = getattr(db, "sync_session", db)
         _join(self._session, self._core)
         self._listeners = CommitListeners(self._session)
+        self._last_part: BorrowedSession | None = None
 
     @contextmanager
     def part(self) -> Iterator[BorrowedConnection]:
         with super().part():
             scope = None if self._scope is None else self._scope.for_next_call()
-            yield BorrowedSession(self.connection, self._sessions, scope)
+            self._last_part = BorrowedSession(self.connection, self._sessions, scope)
+            yield self._last_part
 
     def _as_global(self) -> AbstractContextManager[None]:
         return nullcontext() if self._scope is None else self._scope.serving(self._db)
@@ -67,6 +70,8 @@ class BorrowedSession(BorrowedConnection):
             except BaseException:
                 with suppress(Exception):  # the connection may be lost
                     session.rollback()
+                with suppress(Exception):  # a listener's error must not hide the first error
+                    self._listeners.after_rollback()
                 raise
 
     def has_hooks(self) -> bool:
@@ -78,6 +83,13 @@ class BorrowedSession(BorrowedConnection):
                 self._listeners.after_commit()
         finally:
             type(self._session).close(self._session)
+
+    def failed(self) -> None:
+        if self._last_part is not None:  # a call with hooks is the last of its transaction
+            self._last_part.failed()
+        if self.has_hooks() and not self._listeners.is_over:
+            with suppress(Exception), self._as_global():
+                self._listeners.after_rollback()
 
     @contextmanager
     def transaction(self, begin: Begin = begin_in_postgres) -> Iterator[Any]:
@@ -107,15 +119,17 @@ class BorrowedSession(BorrowedConnection):
 def _savepoint(session: Any, listeners: CommitListeners) -> Iterator[None]:
     # The session's own `commit` and `rollback` would end the block's savepoint too.
     former = session.commit, session.rollback
-    listeners.before_savepoint()
-    with ExitStack() as ending, session.begin_nested():
-        marks = [session.begin_nested()]
+    has_notes = listeners.before_savepoint()
+    with ExitStack() as ending, listeners.begin_savepoint() as block:
+        if has_notes:
+            listeners.save_notes(block.parent)
+        marks = [listeners.begin_savepoint()]
 
         def end(method: str) -> None:
             getattr(marks[-1], method)()
             if session.expire_on_commit:
                 session.expire_all()
-            marks[-1] = session.begin_nested()
+            marks[-1] = listeners.begin_savepoint()
 
         session.commit, session.rollback = partial(end, "commit"), partial(end, "rollback")
         try:
@@ -154,6 +168,7 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
         holds_only_lock = not (
             raw.in_transaction or session.new or session.dirty or session.deleted
         )
+        read_ahead_on(connection)
         begin_as_a_write_would(raw)  # or the end of the savepoint would commit
     listeners = enclosing or CommitListeners(session)
     try:
@@ -168,6 +183,8 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
             with listeners.own_commit():
                 session.commit()
             listeners.after_commit()  # inside the commit, they could load no expired attribute
+        elif enclosing is None:
+            listeners.hand_over()
     finally:
         if enclosing is None:
             listeners.restore()

@@ -147,6 +147,7 @@ class ApplicationPool:
             try:
                 yield borrowed
             except BaseException as error:
+                borrowed.failed()
                 borrowed.must_discard |= failures.is_read_only(error)
                 raise
             finally:
@@ -165,6 +166,7 @@ class ApplicationPool:
             try:
                 yield borrowed
             except BaseException as error:
+                borrowed.failed()
                 if borrowed.must_discard or failures.is_read_only(error):
                     with suppress(Exception):
                         if (closing := _discard(connection)) is not None:

@@ -1,0 +1,119 @@
+"""Lets an application write to SQLite inside a loop over a query's rows.
+
+A half-read cursor keeps its connection on the database's state at the query's start. Once the relay
+or a handler has written anything, SQLite fails that connection's next write at once, with "database
+is locked". So before a connection begins to write, its open cursors read their remaining rows into
+memory. A loop that only reads, or that is inside one transaction, still gets its rows on demand.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final, Self
+from weakref import WeakSet
+
+_SELECT: Final = re.compile(r"[\s(]*select\b", re.IGNORECASE)
+_INFO_KEY: Final = "ciphermq_cursors"
+
+
+class ReadAheadCursor:
+    """Stands in for a cursor of `sqlite3`, and can read the rest of its rows ahead."""
+
+    __slots__ = ("__weakref__", "_cursor", "_rows")
+
+    def __init__(self, cursor: sqlite3.Cursor) -> None:
+        self._cursor = cursor
+        self._rows: Iterator[Any] = cursor
+
+    def read_ahead(self) -> None:
+        """End the query in SQLite. An error waits until the application has reached its row."""
+        if self._rows is not self._cursor:
+            return
+        rows: deque[Any] = deque()
+        try:
+            rows.extend(self._cursor)
+        except Exception as error:  # noqa: BLE001 - a converter may raise anything
+            self._rows = _hand_out(rows, error)
+        else:
+            self._rows = _hand_out(rows, None)
+
+    def execute(self, *arguments: Any) -> Self:
+        """Run another statement, as `sqlite3.Cursor.execute` does."""
+        self._rows = self._cursor
+        self._cursor.execute(*arguments)
+        return self
+
+    def fetchone(self) -> Any:
+        """Return the next row, or None after the last."""
+        return next(self._rows, None)
+
+    def fetchmany(self, size: int | None = None) -> list[Any]:
+        """Return up to `size` rows."""
+        if self._rows is self._cursor:
+            return self._cursor.fetchmany(self._cursor.arraysize if size is None else size)
+        return list(islice(self._rows, self._cursor.arraysize if size is None else size))
+
+    def fetchall(self) -> list[Any]:
+        """Return the remaining rows."""
+        return list(self._rows)
+
+    def close(self) -> None:
+        """Close the cursor, and drop the rows that were read ahead."""
+        self._rows = self._cursor
+        self._cursor.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._rows)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._cursor, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        object.__setattr__(self if name in self.__slots__ else self._cursor, name, value)
+
+
+def _hand_out(rows: deque[Any], error: Exception | None) -> Iterator[Any]:
+    while rows:
+        yield rows.popleft()
+    if error is not None:
+        raise error
+
+
+class OpenCursors:
+    """The cursors of one connection that may have unread rows."""
+
+    def __init__(self) -> None:
+        self._cursors: WeakSet[ReadAheadCursor] = WeakSet()
+
+    def watch(self, cursor: Any) -> ReadAheadCursor:
+        """Return what the ORM is to use in place of a cursor that has just run a query."""
+        watched = cursor if isinstance(cursor, ReadAheadCursor) else ReadAheadCursor(cursor)
+        self._cursors.add(watched)
+        return watched
+
+    def before(self, statement: object, raw: sqlite3.Connection) -> None:
+        """Read ahead if the statement may be the connection's first write."""
+        if self._cursors and not raw.in_transaction and not _SELECT.match(str(statement)):
+            for cursor in list(self._cursors):
+                cursor.read_ahead()
+            self._cursors.clear()
+
+
+def cursors_of(connection: Any) -> OpenCursors:
+    """Return the open cursors of SQLAlchemy's connection. They stay with it in the pool."""
+    found: OpenCursors | None = connection.info.get(_INFO_KEY)
+    if found is None:
+        found = connection.info[_INFO_KEY] = OpenCursors()
+    return found
+
+
+def read_ahead_on(connection: Any) -> None:
+    """Prepare SQLAlchemy's connection for a ``BEGIN`` that goes straight to the driver."""
+    cursors_of(connection).before("BEGIN", connection.connection.driver_connection)
