@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ciphermq._common import clock, disk, greenlets, limits, old_alembic, ownership
+from ciphermq.client import sqlite_wal
 from ciphermq.errors import CipherMQError, UsageError
 
 _PAGE_SIZE: Final = 32 * limits.KIB
@@ -60,6 +61,7 @@ class SqliteStore:
         self._name = name
         self._failure = failure
         self._owned = not isinstance(where, sqlite3.Connection)
+        self._is_guest = guest
         self._process = os.getpid()
         self.place = str(where) if self._owned else "the application's database"
         with self._explained(f"the {name} can't be opened"):
@@ -71,6 +73,7 @@ class SqliteStore:
                     _prepare(Path(where), self._connection)
             try:
                 self.path = path_of(self._connection)
+                self._lacks_wal = self._owned and not sqlite_wal.is_in_wal(self._connection)
                 if claim is not None and self.path is not None:
                     claim(self.path)
                 if schema:
@@ -109,7 +112,7 @@ class SqliteStore:
                 f"your own writes inside the {self._name}'s"
             )
         with self._explained(f"the {self._name} can't be written"):
-            _begin(connection)
+            self._begin()
             connection.execute("SAVEPOINT ciphermq")
         try:
             yield connection
@@ -120,6 +123,18 @@ class SqliteStore:
             if self._busy():
                 connection.execute("ROLLBACK")
             raise
+
+    def _begin(self) -> None:
+        connection = self.connection
+        if self._lacks_wal:
+            # The deletion of a rollback journal is the commit, and only this level syncs it.
+            connection.execute("PRAGMA synchronous = EXTRA")
+        if self._lacks_wal and self._is_guest:
+            # Without WAL, a commit waits for the application's readers. While SQLite itself waits,
+            # it keeps all new readers out. So we wait before we begin, and hold no lock meanwhile.
+            _keep_trying(connection, "BEGIN EXCLUSIVE")
+        else:
+            _begin(connection)
 
     def _check_whole(self) -> None:
         """Check that this is still the transaction that was begun: its savepoint exists."""
@@ -185,6 +200,11 @@ class SqliteStore:
             return self.connection.execute(statement, values)
         except (sqlite3.Error, OSError) as error:
             raise self._failed(f"the {self._name} can't be written", error) from error
+
+    def use_wal(self) -> None:
+        """Switch a guest's database to WAL mode, where that is safe."""
+        with self._explained(f"the {self._name} can't be written"):
+            sqlite_wal.use_wal(Path(self.place), self.connection)
 
     def wipe_log(self) -> bool:
         """Empty SQLite's log, where deleted rows may remain; False while others read from it."""
@@ -253,15 +273,20 @@ def _not_waiting(connection: sqlite3.Connection) -> Iterator[float]:
 
 def _begin(connection: sqlite3.Connection) -> None:
     """Begin a transaction with the write lock."""
-    if not greenlets.are_threads():
+    if greenlets.are_threads():
+        # SQLite's own wait would stop all greenlets, also the one that holds the lock.
+        _keep_trying(connection, "BEGIN IMMEDIATE")
+    else:
         connection.execute("BEGIN IMMEDIATE")
-        return
-    # SQLite's own wait would stop all greenlets, also the one that holds the lock.
+
+
+def _keep_trying(connection: sqlite3.Connection, begin: str) -> None:
+    """Repeat a ``BEGIN`` statement until it gets its lock, or the connection's timeout is over."""
     with _not_waiting(connection) as timeout:
         deadline = clock.source.monotonic() + timeout
         while True:
             try:
-                connection.execute("BEGIN IMMEDIATE")
+                connection.execute(begin)
                 return
             except sqlite3.OperationalError as error:
                 busy = error.sqlite_errorname.startswith("SQLITE_BUSY")
@@ -272,9 +297,14 @@ def _begin(connection: sqlite3.Connection) -> None:
 
 def begin_as_a_write_would(connection: sqlite3.Connection) -> bool:
     """Begin a transaction unless `connection` autocommits. Returns whether one is open."""
-    if not connection.in_transaction and not _begins_nothing(connection):
+    if write_would_begin(connection):
         _begin(connection)
     return connection.in_transaction
+
+
+def write_would_begin(connection: sqlite3.Connection) -> bool:
+    """Return whether Python's driver would send ``BEGIN`` before the connection's next write."""
+    return not connection.in_transaction and not _begins_nothing(connection)
 
 
 def _check_place(where: object, name: str) -> None:
@@ -343,7 +373,7 @@ def _prepare(path: Path, connection: sqlite3.Connection) -> None:
     try:
         path.chmod(disk.PRIVATE)
         connection.execute(f"PRAGMA page_size = {_PAGE_SIZE}")
-        connection.execute("PRAGMA journal_mode = WAL")
+        sqlite_wal.use_wal(path, connection)
     except BaseException:
         connection.close()
         raise

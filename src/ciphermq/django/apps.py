@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from typing import Any
+
 from django.apps import AppConfig
 from django.db import connections
 from django.db.backends.signals import connection_created
@@ -22,5 +25,21 @@ class CipherMQConfig(AppConfig):
         pre_migrate.connect(cleanup.disconnect, sender=self)
         post_migrate.connect(tables.after_migrate, sender=self)
         connection_created.connect(cleanup.install)
+        connection_created.connect(_prepare_sqlite)
         for connection in connections.all(initialized_only=True):
             cleanup.install(connection)
+
+
+def _prepare_sqlite(connection: Any, **_: object) -> None:
+    """Prepare a connection to a SQLite file in which a service has run.
+
+    The service does that itself, but a management command may never import the service's module.
+    """
+    if connection.vendor != "sqlite":
+        return
+    query = "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_service_schema'"
+    with suppress(connection.Database.Error):  # the application's first query reports it
+        if connection.connection.execute(query).fetchall():
+            from ciphermq.service.sqlite import django_locking
+
+            django_locking.prepare_connection(connection)

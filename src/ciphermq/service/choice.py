@@ -46,7 +46,7 @@ def chooser(
         return lambda: file
     from ciphermq.service.orm import sources
     from ciphermq.service.postgres.database import PostgresDatabase
-    from ciphermq.service.sqlite import django_locking
+    from ciphermq.service.sqlite import alchemy_locking, django_locking
     from ciphermq.service.sqlite.orm_database import SqliteOrmDatabase
 
     if not sources.is_orm(where):
@@ -63,6 +63,8 @@ def chooser(
 
     if (alias := sources.django_alias(where)) is not None:
         django_locking.install(alias)
+    else:
+        alchemy_locking.install(where)
     return lambda: database_of(sources.source_of(where))
 
 

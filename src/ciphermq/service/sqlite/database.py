@@ -7,7 +7,7 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
 from contextvars import ContextVar
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar, Final, NoReturn, TypeVar
 
@@ -31,14 +31,14 @@ from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
 from ciphermq.service.database import ServiceDatabase, claim_outbox
 from ciphermq.service.sqlite.file_identity import FileIdentity
+from ciphermq.service.sqlite.handler_queue import HandlerQueue
 from ciphermq.service.sqlite.writers import WriterQueue
 
 T = TypeVar("T")
 
-_LONGEST_RUN: Final = 2.0
-_PAUSE: Final = 0.11
-"""SQLite has no queue for its write lock: a waiting writer looks every 0.1 s. So handlers pause
-after each `_LONGEST_RUN`, or a backlog would lock out the relay and the application."""
+_LONGEST_QUEUE: Final = 3600.0
+"""Seconds that a call may wait for other handlers before its own timeout begins. `HandlerQueue`
+ends that wait much sooner if the queue stops moving."""
 
 _writing: ContextVar[Sequence[object]] = ContextVar("ciphermq_writing", default=())
 
@@ -54,7 +54,7 @@ class SqliteDatabase(ServiceDatabase):
         super().__init__(identity, receipts)
         self._writers = WriterQueue()
         self._opened_file: FileIdentity | None = None
-        self._busy_since = self._busy_until = 0.0
+        self._handlers = HandlerQueue()
 
     @abstractmethod
     def _file(self) -> Path:
@@ -141,18 +141,15 @@ class SqliteDatabase(ServiceDatabase):
             yield db
 
     @contextmanager
-    def _in_turn(self) -> Iterator[None]:
-        """The block of a handler's transaction, which first lets other writers have the lock."""
-        now = clock.source.monotonic()
-        if now - self._busy_until > _PAUSE:
-            self._busy_since = now
-        elif now - self._busy_since > _LONGEST_RUN:
-            clock.source.sleep(_PAUSE)
-            self._busy_since = now
-        try:
+    def _only_handler(self, inbox: Inbox, call: HandlerCall) -> Iterator[None]:
+        """Keep the other handlers waiting during the block of a call's transaction."""
+        store = inbox._store  # noqa: SLF001
+        call.restart_timeout(after=_LONGEST_QUEUE)
+        with self._handlers.first(
+            store.path or self._file(), partial(store.ask, "PRAGMA data_version")
+        ):
+            call.restart_timeout()
             yield
-        finally:
-            self._busy_until = clock.source.monotonic()
 
     def savepoint_async(self, borrowed: sqlite3.Connection) -> NoReturn:
         self.transaction_async()
@@ -184,7 +181,7 @@ class SqliteDatabase(ServiceDatabase):
         return added
 
     def _store_on(self, db: Any) -> SqliteStore:
-        if not begin_as_a_write_would(db):
+        if not _begin_for_send(db):
             raise UsageError(
                 "`db` is in autocommit mode and has no open transaction, so the message and your "
                 "own changes would not be committed together: execute BEGIN first"
@@ -224,6 +221,18 @@ class SqliteDatabase(ServiceDatabase):
         self, db: object, message: OutgoingMessage, options: SendOptions
     ) -> NoReturn:
         refuse_async("call `send`")
+
+
+def _begin_for_send(db: sqlite3.Connection) -> bool:
+    try:
+        return begin_as_a_write_would(db)
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorname == "SQLITE_BUSY_SNAPSHOT":
+            error.add_note(
+                "A query on this connection still has unread rows, and another connection has "
+                "written since it began: call `fetchall()` before a loop that writes."
+            )
+        raise
 
 
 def refuse_async(remedy: str) -> NoReturn:

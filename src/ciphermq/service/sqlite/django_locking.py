@@ -2,18 +2,24 @@
 
 `atomic` sends a plain ``BEGIN``. If such a transaction reads first, and a handler or the relay then
 writes, its own first write fails at once with "database is locked". ``BEGIN IMMEDIATE`` waits.
-A project that has set Django's option ``transaction_mode`` keeps its choice.
+A project that has set Django's option ``transaction_mode`` keeps its choice. `sqlite_cursors`
+explains why the connection's cursors are watched.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from importlib import import_module
 from typing import Any
 
 from ciphermq._common import django_connections
+from ciphermq._common.telemetry import get_logger
+from ciphermq.service.orm.sqlite_cursors import OpenCursors
 
 _aliases: set[str] = set()
+
+_log = get_logger("client")
 
 
 def install(alias: str) -> None:
@@ -25,15 +31,47 @@ def install(alias: str) -> None:
 
 
 def _connected(connection: Any, **_: object) -> None:
-    is_shared = connection.alias in _aliases and connection.vendor == "sqlite"
-    if is_shared and _executes not in connection.execute_wrappers:
+    if connection.alias in _aliases and connection.vendor == "sqlite":
+        prepare_connection(connection)
+
+
+def prepare_connection(connection: Any) -> None:
+    """Change one of Django's connections to SQLite. Idempotent."""
+    settings = connection.settings_dict
+    is_deferred = str(settings["OPTIONS"].get("transaction_mode")).upper() == "DEFERRED"
+    if settings["ATOMIC_REQUESTS"] and not (is_deferred or connection.is_in_memory_db()):
+        _warn_of_atomic_requests(connection.alias)
+    if not any(isinstance(each, _Statements) for each in connection.execute_wrappers):
         # Not the last: Django removes that one at the end of an `execute_wrapper` block.
-        connection.execute_wrappers.insert(0, _executes)
+        connection.execute_wrappers.insert(0, _Statements())
 
 
-def _executes(
-    execute: Callable[..., object], sql: object, values: object, many: bool, context: Any
-) -> object:
-    if sql == "BEGIN" and not context["connection"].is_in_memory_db():
-        sql = "BEGIN IMMEDIATE"
-    return execute(sql, values, many, context)
+class _Statements:
+    """The execute wrapper of one connection."""
+
+    def __init__(self) -> None:
+        self._cursors = OpenCursors()
+
+    def __call__(
+        self, execute: Callable[..., object], sql: object, values: object, many: bool, context: Any
+    ) -> object:
+        connection, wrapper = context["connection"], context["cursor"]
+        if sql == "BEGIN" and not connection.is_in_memory_db():
+            sql = "BEGIN IMMEDIATE"
+        self._cursors.before(sql, wrapper.cursor.connection)
+        result = execute(sql, values, many, context)
+        if wrapper.cursor.description is None:
+            return result
+        returns_cursor = result is wrapper.cursor
+        wrapper.cursor = self._cursors.watch(wrapper.cursor)
+        return wrapper.cursor if returns_cursor else result
+
+
+@cache
+def _warn_of_atomic_requests(alias: str) -> None:
+    _log.warning(
+        "with ATOMIC_REQUESTS on SQLite, every page takes the write lock and waits for running "
+        "handlers, even a page that only reads",
+        database=alias,
+        remedy="remove ATOMIC_REQUESTS, and put `transaction.atomic` on the views that write",
+    )

@@ -72,7 +72,7 @@ class SqliteFileDatabase(SqliteDatabase):
         messages = call.messages
         work = TransactionWork(inbox, messages)
         with (
-            self._in_turn(),
+            self._only_handler(inbox, call),
             self.waking_relay(),
             self._only_writer(self._path),
             _raising_integrity_errors(),

@@ -51,7 +51,9 @@ from ciphermq.service.orm.sources import (
     orm_connection,
     sqlite_connection,
 )
+from ciphermq.service.orm.sqlite_cursors import read_ahead_on
 from ciphermq.service.orm.uncommitted_sends import note_send
+from ciphermq.service.sqlite.alchemy_locking import prepare_engine
 from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async, rows_as_tuples
 from ciphermq.service.sqlite.file_identity import FileIdentity, renew_stale_pool
 from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
@@ -72,6 +74,7 @@ class SqliteOrmDatabase(SqliteDatabase):
             refuse_async("give the service a blocking engine")
         if isinstance(source, AlchemySource):
             outside_writes.watch_engine(source.engine)
+            prepare_engine(source.engine)
         self._source = source
         self._found: Path | None = None
 
@@ -99,7 +102,7 @@ class SqliteOrmDatabase(SqliteDatabase):
                 "engine's `poolclass`"
             )
         with self._connect() as store:
-            store.run("PRAGMA journal_mode = WAL")  # or each commit would wait for all readers
+            store.use_wal()  # or each commit would wait for all readers
         if isinstance(source, AlchemySource):
             renew_stale_pool(source.engine, FileIdentity(self._file()))
         return super().open()
@@ -118,14 +121,14 @@ class SqliteOrmDatabase(SqliteDatabase):
         def with_entry(raw: sqlite3.Connection) -> AbstractContextManager[object]:
             return self._checking_file(Inbox(raw))._transaction(work, messages)  # noqa: SLF001
 
-        with (
-            self._in_turn(),
-            self.waking_relay(),
-            staying_done(work, messages[0]),
-            _requeuing_in_outages(),
-            self._connection() as connection,
-        ):
-            borrowed = self._source.wrap(connection)
+        with ExitStack() as stack:
+            among_handlers = stack.enter_context(ExitStack())
+            among_handlers.enter_context(self._only_handler(inbox, call))
+            stack.enter_context(self.waking_relay())
+            stack.enter_context(staying_done(work, messages[0]))
+            stack.enter_context(_requeuing_in_outages())
+            borrowed = stack.enter_context(self._borrowed())
+            connection = borrowed.connection
             with (
                 self._begun(connection, with_entry) as guard,
                 cancelling(sqlite_connection(connection)) as cancel,
@@ -133,6 +136,7 @@ class SqliteOrmDatabase(SqliteDatabase):
             ):
                 yield (shared := _OrmSharedTransaction(self, borrowed, guard))
                 work.keep_first(shared.count)
+            among_handlers.close()  # the commit hooks may be slow, and hold no lock
             shared.committed()
 
     @contextmanager
@@ -145,7 +149,7 @@ class SqliteOrmDatabase(SqliteDatabase):
             elif (continued := self._source.scope_transaction()) is not None:
                 yield stack.enter_context(continued)
                 return
-            borrowed = self._source.wrap(stack.enter_context(self._connection()))
+            borrowed = stack.enter_context(self._borrowed())
             db = stack.enter_context(borrowed.transaction(self.without_entry))
             with self.enclosing(borrowed) if alone else nullcontext():
                 yield db
@@ -153,9 +157,17 @@ class SqliteOrmDatabase(SqliteDatabase):
     def savepoint(self, borrowed: BorrowedConnection) -> AbstractContextManager[Any]:
         return borrowed.savepoint()
 
-    def _connection(self) -> AbstractContextManager[Any]:
+    @contextmanager
+    def _borrowed(self) -> Iterator[BorrowedConnection]:
         with _as_store_error():
-            return self._source.connect()
+            connecting = self._source.connect()
+        with connecting as connection:
+            borrowed = self._source.wrap(connection)
+            try:
+                yield borrowed
+            except BaseException:
+                borrowed.failed()
+                raise
 
     def without_entry(self, connection: object) -> AbstractContextManager[object]:
         """SQLite's `Begin`."""
@@ -197,13 +209,14 @@ class SqliteOrmDatabase(SqliteDatabase):
             if connection.get_autocommit():
                 raise UsageError(
                     "the connection is in autocommit mode, so the message and your own changes "
-                    "would not be committed together: send inside `with transaction.atomic():`, "
-                    "or set ATOMIC_REQUESTS"
+                    "would not be committed together: send inside `with transaction.atomic():`"
                 )
         elif hasattr(connection, "engine"):
             is_sources = isinstance(source, AlchemySource) and connection.engine is source.engine
             if not connection.in_transaction():  # or its `commit` would do nothing
                 connection.begin()
+            prepare_engine(connection.engine)  # it may be a second engine for the same file
+            read_ahead_on(connection)
         else:
             is_sources = False
         if is_sources and self._found is None:  # the pool may have no second connection

@@ -1,0 +1,66 @@
+"""Switches a SQLite file to WAL mode, unless that would lose commits.
+
+In WAL mode, SQLite keeps recent commits in a log beside the file's name. Two containers that mount
+only the file, or two processes that use different hard links, would each have a log of their own,
+and would overwrite each other's commits.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sqlite3
+from functools import cache, lru_cache
+from pathlib import Path
+from typing import Final
+
+from ciphermq._common.telemetry import get_logger
+
+_MOUNTS: Final = Path("/proc/self/mountinfo")
+
+_log = get_logger("client")
+
+
+def use_wal(path: Path, connection: sqlite3.Connection) -> None:
+    """Set WAL mode, or warn and leave the mode alone if the file may have another name."""
+    status = path.stat()
+    if status.st_nlink > 1:
+        _warn_once(path, "has several hard links", is_in_wal=is_in_wal(connection))
+    elif _is_mount_point(path.absolute(), status.st_dev, status.st_ino):
+        _warn_once(path, "is itself a mount point", is_in_wal=is_in_wal(connection))
+    else:
+        connection.execute("PRAGMA journal_mode = WAL")
+
+
+def is_in_wal(connection: sqlite3.Connection) -> bool:
+    """Return whether the connection's database is in WAL mode."""
+    ((mode,),) = connection.execute("PRAGMA journal_mode").fetchall()
+    return bool(mode == "wal")
+
+
+@lru_cache(maxsize=64)
+def _is_mount_point(path: Path, _device: int, _inode: int) -> bool:
+    """Look the file up among Linux's mounts. The file's numbers only renew the cached answer.
+
+    `os.path.ismount` compares devices. It would miss a bind mount within one file system, and
+    would take some plain files in a container's overlay for mount points.
+    """
+    try:
+        mounts = _MOUNTS.read_bytes()
+    except OSError:
+        return False
+    escaped = re.sub(rb"[ \t\n\\]", lambda it: b"\\%03o" % ord(it[0]), os.fsencode(path.resolve()))
+    return any(line.split(b" ")[4:5] == [escaped] for line in mounts.split(b"\n"))
+
+
+@cache
+def _warn_once(path: Path, problem: str, *, is_in_wal: bool) -> None:
+    if is_in_wal:
+        result = "It is in WAL mode, so processes that reach it by different names lose commits"
+    else:
+        result = "So it is not switched to WAL mode, and readers and writers wait for each other"
+    _log.warning(
+        f"the database's file {problem}. {result}",
+        file=str(path),
+        remedy="mount or share the file's directory, not the file itself",
+    )

@@ -1,0 +1,120 @@
+"""Prepares SQLAlchemy's engine for a SQLite file to which a service now writes too.
+
+Python's driver sends ``BEGIN`` only before the first write. A savepoint before that is a
+transaction of its own, whose end commits: its sends would survive the application's rollback. So
+the transaction is begun first. `sqlite_cursors` explains why the engine's cursors are watched.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from importlib import import_module
+from typing import Any, Final
+from weakref import WeakSet, ref
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.database import failures
+from ciphermq.client.sqlite import write_would_begin
+from ciphermq.errors import UsageError
+from ciphermq.service.orm import flask_apps
+from ciphermq.service.orm.sources import AlchemySource, source_of
+from ciphermq.service.orm.sqlite_cursors import cursors_of
+
+_PLAIN_BEGIN: Final = re.compile(r"\s*begin(\s+deferred)?(\s+transaction)?[\s;]*$", re.IGNORECASE)
+_IN_MEMORY: Final = (None, "", ":memory:")
+
+_engines: WeakSet[Any] = WeakSet()
+_watched: WeakSet[Any] = WeakSet()
+"""The services' `database` arguments whose sessions have our listener."""
+_installing = threading.Lock()
+
+_log = get_logger("client")
+
+
+def install(where: Any) -> None:
+    """Prepare the engine of a service's `database`, now or whenever its sessions get one.
+
+    A view may make a savepoint before it first uses the service, so this can't wait for a send.
+    """
+    where = failures.unwrapped(where)
+    scoped = where.session if flask_apps.is_extension(where) else where
+    if hasattr(scoped, "pool"):
+        prepare_engine(where)
+        return
+    factory = getattr(scoped, "session_factory", scoped)
+    if not isinstance(factory, import_module("sqlalchemy.orm").sessionmaker):
+        return  # asynchronous sessions, or a function that makes sessions
+    if (bind := factory.kw.get("bind")) is not None:
+        prepare_engine(bind.engine)
+        if bind.dialect.name != "sqlite":
+            return
+    with _installing:
+        if where not in _watched:
+            _watched.add(where)
+            import_module("sqlalchemy.event").listen(factory, "after_begin", _finder(ref(where)))
+
+
+def _finder(weak_where: ref[Any]) -> Callable[[object, object, Any], None]:
+    """Return a sessions' listener that prepares their engine. It must not keep them alive."""
+
+    def session_began(_session: object, _transaction: object, connection: Any) -> None:
+        where = weak_where()
+        if (
+            where is not None
+            and connection.dialect.name == "sqlite"
+            and connection.engine not in _engines
+        ):
+            with suppress(UsageError):  # the service's first use raises it again
+                source = source_of(where)
+                if isinstance(source, AlchemySource):
+                    prepare_engine(source.engine)
+
+    return session_began
+
+
+def prepare_engine(engine: Any) -> None:
+    """Add the listeners, if this is a blocking engine for SQLite. Idempotent."""
+    if engine in _engines or engine.dialect.name != "sqlite" or engine.dialect.is_async:
+        return
+    event = import_module("sqlalchemy.event")
+    with _installing:
+        if engine not in _engines:
+            event.listen(engine, "savepoint", _before_savepoint)
+            event.listen(engine, "before_cursor_execute", _before_statement)
+            event.listen(engine, "after_cursor_execute", _after_statement)
+            _engines.add(engine)
+
+
+def _before_savepoint(connection: Any, _name: object) -> None:
+    if write_would_begin(connection.connection.driver_connection):
+        # The block may read before it writes, and could then no longer wait for the write lock.
+        connection.exec_driver_sql("BEGIN IMMEDIATE")
+
+
+def _before_statement(connection: Any, cursor: Any, statement: str, *_: object) -> None:
+    cursors_of(connection).before(statement, cursor.connection)
+    if _PLAIN_BEGIN.match(statement) and connection.engine.url.database not in _IN_MEMORY:
+        _warn_of_plain_begin()
+
+
+def _after_statement(
+    connection: Any, cursor: Any, _sql: str, _values: object, context: Any, _many: bool
+) -> None:
+    if cursor.description is not None and getattr(context, "cursor", None) is cursor:
+        context.cursor = cursors_of(connection).watch(cursor)
+
+
+@cache
+def _warn_of_plain_begin() -> None:
+    # IMMEDIATE is not added for the application: each session that only reads would take the write
+    # lock, and two sessions in one thread would wait for each other.
+    _log.warning(
+        'the engine sends a plain BEGIN. A transaction that reads and then writes fails with "'
+        'database is locked" if the service has written in between',
+        remedy="remove the listener that sends BEGIN and the one that sets `isolation_level`, "
+        "since savepoints now work without them; or send BEGIN IMMEDIATE",
+    )

@@ -1,0 +1,125 @@
+"""Lets a file's handlers write one after another, and leave gaps for the application's writes.
+
+SQLite has no queue for its write lock: a waiting writer tries again every 0.1 s. A handler with a
+backlog takes the lock again at once, so a view would never get it. So the handlers pause regularly.
+They wait for each other here and not in SQLite, or one handler would use up another's pause.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from ciphermq._common import clock, threads
+
+_LONGEST_RUN: Final = 2.0
+"""Seconds of work between two pauses. A view gives up after five seconds by default."""
+_PAUSE: Final = 0.11
+_MOST_PAUSES: Final = 3
+"""A pause in which somebody has written is repeated, since other writers may have missed it."""
+_LONGEST_WAIT: Final = 10.0
+"""Behind a slower job, a handler goes on to wait in SQLite, whose timeout reports an outage."""
+_POLL: Final = 0.01
+"""Seconds between two attempts to get the lock that other processes' handlers share."""
+
+
+class HandlerQueue:
+    """The handlers' transactions on one file, in the order of their arrival."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._tickets: deque[threads.Event] = deque()
+        """One for each handler that is in the queue. The first is set."""
+        self._busy_since = 0.0
+        self._busy_until = 0.0
+
+    @contextmanager
+    def first(self, file: Path, data_version: Callable[[], object]) -> Iterator[None]:
+        """Wait for the other handlers, pause if that is due, and keep them out during the block.
+
+        `data_version` returns a value that changes when another connection has committed.
+        """
+        with self._first_in_process():
+            if clock.source.monotonic() - self._busy_until > _PAUSE:
+                self._busy_since = clock.source.monotonic()
+            if self._is_pause_due():
+                clock.source.sleep(2 * _POLL)  # so that another process's handlers can take over
+            with _first_among_processes(file):
+                if self._is_pause_due():
+                    _pause(data_version)
+                    self._busy_since = clock.source.monotonic()
+                try:
+                    yield
+                finally:
+                    self._busy_until = clock.source.monotonic()
+
+    def _is_pause_due(self) -> bool:
+        return clock.source.monotonic() - self._busy_since > _LONGEST_RUN
+
+    @contextmanager
+    def _first_in_process(self) -> Iterator[None]:
+        ticket = threads.Event()
+        with self._lock:
+            self._tickets.append(ticket)
+            self._tickets[0].set()
+        try:
+            head = None
+            while not ticket.is_set() and self._tickets[0] is not head:  # the queue moves
+                head = self._tickets[0]
+                ticket.wait(_LONGEST_WAIT)
+            yield
+        finally:
+            with self._lock:
+                self._tickets.remove(ticket)
+                if self._tickets:
+                    self._tickets[0].set()
+
+
+def _pause(data_version: Callable[[], object]) -> None:
+    for _ in range(_MOST_PAUSES):
+        before = data_version()
+        clock.source.sleep(_PAUSE)
+        if data_version() == before:
+            return
+
+
+@contextmanager
+def _first_among_processes(file: Path) -> Iterator[None]:
+    """Hold a lock on the database's log, if it has one, against other workers' handlers.
+
+    SQLite itself never locks that file. Closing a descriptor of the database would drop its locks.
+    """
+    try:
+        descriptor = os.open(f"{file}-wal", os.O_RDONLY | os.O_CLOEXEC)
+    except OSError:
+        descriptor = None
+    if descriptor is None:
+        yield
+        return
+    try:
+        _wait_for_lock(descriptor)
+        yield
+    finally:
+        with suppress(OSError):  # a child that the handler has forked would keep the lock
+            fcntl.flock(descriptor, fcntl.LOCK_UN)
+        os.close(descriptor)
+
+
+def _wait_for_lock(descriptor: int) -> None:
+    """Try to get the lock. Only fairness depends on it, so a handler can go on without it."""
+    deadline = clock.source.monotonic() + _LONGEST_WAIT
+    while clock.source.monotonic() < deadline:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            clock.source.sleep(_POLL)
+        except OSError:  # the file system has no such locks
+            return
+        else:
+            return
