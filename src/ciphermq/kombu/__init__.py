@@ -1,9 +1,9 @@
 """A transport for Kombu, and so for Celery: ``broker_url = "cmq://…"``.
 
-Kombu finds transports by a table of URL schemes, and has no entry points for them. But it has some
-for message formats, and loads them with its own formats. This package is one of those: loading it
-adds the scheme. A program that uses nothing of Kombu but `Connection` loads no formats, and imports
-this package itself.
+Kombu finds transports in a table of URL schemes, and has no entry points for adding one. But it
+does load entry points for message formats. So this package registers itself as a format, and adds
+the scheme ``cmq`` to the table when Kombu loads it. A program that uses only Kombu's `Connection`
+loads no formats, and must import this package itself.
 """
 
 from __future__ import annotations
@@ -18,4 +18,4 @@ with needing("a transport for Kombu"):
 TRANSPORT_ALIASES.setdefault("cmq", "ciphermq.kombu.transport:Transport")
 
 ENTRY_POINT: Final = (None, None, "application/x-ciphermq")
-"""Kombu expects a format's encoder, decoder and content type here. There is no such format."""
+"""The dummy format for Kombu's entry point: an encoder, a decoder and a content type."""

@@ -1,8 +1,9 @@
-"""Which messages an application accepts. Any other becomes a dead letter, and is logged.
+"""Decides which messages an application accepts. Other messages are logged and dead-lettered.
 
-A signature proves who sent a message, where to and when. It doesn't keep the broker from delivering
-the message from another queue, or again much later. So a consumer checks all three. The broker
-learns only the reason's code, since a text could quote what is sealed.
+A signature proves who sent a message, by which route, and when. But a hostile broker could still
+deliver the message from another queue, or replay it much later. So a consumer checks the sender,
+the route and the age. The broker is told only a code for the refusal, because a text could quote
+the sealed content.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from ciphermq.protocol.ids import DEAD_PREFIX, is_client_id
 
 _ANYBODY: Final = "*"
 _MAX_WARNINGS: Final = 100
-"""Undeclared routes that a connection logs. A topic exchange can have any number of keys."""
+"""The most undeclared routes that one connection logs. A topic exchange can have any number of
+routing keys."""
 
 _SENDER: Final = "sender-refused"
 _ROUTE: Final = "route-not-allowed"
@@ -40,11 +42,11 @@ _log = get_logger("client.kombu")
 
 
 class AdmittedMessage(NamedTuple):
-    """A message that the application may have."""
+    """A message that has passed all checks, with its decoded head."""
 
     message: Message
     head: dict[str, Any]
-    """All of the Kombu message but its body."""
+    """The Kombu message without its body."""
 
 
 class MessageAdmission:
@@ -53,19 +55,21 @@ class MessageAdmission:
     def __init__(
         self, settings: ConnectionSettings, client: str, routes: DeclaredRoutes, queue: str
     ) -> None:
-        """`client`: this identity's name; `queue`: Kombu's name."""
+        """Prepare the checks for `queue`, as Kombu names it. `client` is this identity's name."""
         self._settings = settings
         self._client = client
         self._routes = routes
         self._queue = queue
         self._senders: Sequence[str] | None = settings.senders or (client, *settings.to)
-        """The names of the accepted senders; None: all signed messages that the client passes."""
-        # The client's check of routes knows neither Kombu's names nor its bindings.
+        """The names of the accepted senders, or None to accept every signed message that passes the
+        client's own check."""
+        # The client's own route check knows neither Kombu's names nor its bindings. So it is told
+        # to allow all routes, and `_route_fits` checks them instead.
         self.client_options: dict[str, Any] = {
             "routes": ["queue:*", "exchange:*"],
             "max_size": settings.max_size,
         }
-        """The options of `Client.source`."""
+        """The options to pass to `Client.source`."""
         if _ANYBODY in settings.senders:
             self._senders = None
         elif any("*" in name or "/" in name for name in settings.senders):
@@ -74,13 +78,20 @@ class MessageAdmission:
 
     @property
     def fetch_options(self) -> dict[str, Any]:
-        """The options of `Client.fetch`, which downloads a large payload before it returns."""
+        """The options to pass to `Client.fetch`.
+
+        They include the accepted senders, because `fetch` downloads a large payload before it
+        returns.
+        """
         if self._senders is None:
             return self.client_options
         return {**self.client_options, "senders": [*filter(is_client_id, self._senders)]}
 
     def from_senders(self, arrivals: Sequence[UnsealedBatch]) -> list[UnsealedBatch]:
-        """The batches of accepted senders. Called before any large payload is downloaded."""
+        """Return the batches from accepted senders, and dead-letter the others.
+
+        This runs before any large payload is downloaded.
+        """
         accepted = []
         for arrival in arrivals:
             if self._is_sender(arrival.origin.sender):
@@ -91,7 +102,7 @@ class MessageAdmission:
         return accepted
 
     def accept(self, message: Message) -> AdmittedMessage | None:
-        """The message with its head; None if it was refused."""
+        """Return the message with its decoded head, or reject the message and return None."""
         if not self._is_sender(message.sender):
             reason = _SENDER
         else:
@@ -123,26 +134,31 @@ class MessageAdmission:
 
     def _route_fits(self, message: Message, head: dict[str, Any]) -> bool:
         signed = (message.exchange, message.routing_key)
-        # 1. A dead-letter queue holds messages of any route. The inbox has the empty route.
+        # 1. Accept any route in a dead-letter queue, and the empty route in this client's own
+        # inbox.
         if message.queue.startswith(DEAD_PREFIX) or (
             signed == ("", "") and message.queue == self._client
         ):
             return True
-        # 2. A broker could deliver a task of "staging" to a worker of "production".
+        # 2. Require our prefix, or a broker could deliver a task of "staging" to a worker of
+        # "production". Then accept any route that this program has declared.
         route = without_prefix(signed, self._settings.prefix)
         if route is None:
             return False
         if self._is_declared(route):
             return True
-        # 3. The prefix "shop" is also the start of "shop.eu", and every prefix starts with none.
-        # The route as the sender named it shows where its prefix ended.
+        # 3. A matching prefix can mislead: "shop" is also the start of "shop.eu", and the empty
+        # prefix matches everything. The head has the route as the sender named it, without the
+        # sender's prefix, so require that it equals the route without our prefix.
         named = head["properties"].get("delivery_info") or {}
         if (named.get("exchange", route[0]), named.get("routing_key", route[1])) != route:
             return False
-        # 4. An honest broker delivers a message that names another queue only as a dead letter.
+        # 4. Refuse undeclared routes in strict mode. Also refuse a message that was sent directly
+        # to another queue, unless it is a dead letter: an honest broker would not deliver it here.
         if self._settings.strict_routes or (not route[0] and message.dead is None):
             return False
-        # 5. An operator, a producer or an earlier deployment may have made this route.
+        # 5. Accept other routes with a warning. An operator, a producer or an earlier deployment
+        # may have created them.
         self._warn_of(route)
         return True
 
@@ -168,7 +184,8 @@ class MessageAdmission:
     def _is_too_old(self, message: Message, head: dict[str, Any]) -> bool:
         max_age, since_ms = self._settings.max_age, message.sent_ms
         if celery_hooks.is_control(self._queue) or celery_hooks.is_control(message.exchange):
-            # A broker could replay last week's `shutdown` or `revoke`.
+            # Control commands always have a maximum age, or a broker could replay last week's
+            # `shutdown` or `revoke`.
             max_age = self._settings.control_max_age
         elif max_age is not None and (eta := eta_of(head)) is not None:
             since_ms = max(since_ms, int(eta.timestamp() * 1000))

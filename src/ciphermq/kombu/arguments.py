@@ -1,4 +1,4 @@
-"""RabbitMQ's queue arguments as the properties of a queue. One that has no equivalent is logged."""
+"""Translates RabbitMQ's queue arguments to queue properties, and logs those it can't translate."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ _log = get_logger("client.kombu")
 def queue_properties(
     queue: str, arguments: Mapping[str, Any], prefix: str, *, short_lived: bool
 ) -> dict[str, Any]:
-    """The properties for `Client.declare_queue`. Raises `UsageError` for a malformed value."""
+    """Return the properties for `Client.declare_queue`. Raises `UsageError` for a
+    malformed value."""
     left = {name: value for name, value in arguments.items() if value is not None}
     properties = _dead_letter_route(queue, left, prefix) | _limits(queue, left)
     if "x-delivery-limit" in left and (redeliveries := _number(left, "x-delivery-limit")) >= 0:
@@ -41,8 +42,9 @@ def queue_properties(
         ttl_ms = _number(left, "x-message-ttl")
         if not ttl_ms:
             warn_ignored(queue, "x-message-ttl", "a message is always queued, so 0 is not possible")
-        # An expired message becomes a dead letter, and a monitor that was killed would leave
-        # thousands. Events and commands are deleted with their queue instead.
+        # Celery's queues for events and commands get no TTL. Expired messages become dead letters,
+        # so a killed monitor would leave thousands of them. These messages are deleted with their
+        # queue instead.
         elif not (
             short_lived and (celery_hooks.is_events(queue) or celery_hooks.is_control(queue))
         ):
@@ -86,7 +88,8 @@ def _limits(queue: str, left: dict[str, Any]) -> dict[str, Any]:
             else:
                 warn_ignored(queue, name, f"a queue's limit is 1 to {most}")
         return properties
-    # A program that expects the oldest messages to be dropped must not be made to wait instead.
+    # By default RabbitMQ drops the oldest messages of a full queue, whereas CipherMQ makes senders
+    # wait. A program that expects dropping must not be blocked, so the limit is ignored.
     for name in found:
         warn_ignored(queue, name, "a full queue drops nothing: set x-overflow to reject-publish")
     return {}

@@ -18,34 +18,38 @@ ORIGIN: Final = "ciphermq_origin"
 """The property in which a task finds its message's verified sender and id."""
 
 transaction: ContextVar[Any] = ContextVar("ciphermq task transaction", default=None)
-"""The transaction of the `TransactionalTask` that a worker is running in this thread, or None."""
+"""The transaction of the `TransactionalTask` that this thread is running in a worker, or None."""
 
 _LATE_ACKS: Final = "ciphermq.kombu.late_acks"
 
 
 def install(driver_type: str) -> None:
     """Hook into the parts of Celery that are loaded. Idempotent."""
-    # A starting worker learns from the others which tasks are revoked ("mingle"). Celery does that
-    # only on the transports that it lists, and it looks at the list after it has made a transport.
+    # A starting worker asks the other workers which tasks are revoked ("mingle"). Celery does this
+    # only on a fixed list of transports. It reads the list after creating the transport, so we can
+    # still add ourselves here.
     if (mingle := sys.modules.get("celery.worker.consumer.mingle")) is not None:
         mingle.Mingle.compatible_transports.add(driver_type)
     if "celery.worker.worker" in sys.modules:
         import_module(_LATE_ACKS)
         for app in filter(uses_ciphermq, _apps()):
-            # A pool's process that is spawned, and not forked, imports only these modules.
+            # A pool process that is spawned rather than forked imports only the modules in
+            # `include`.
             if _LATE_ACKS not in app.conf.include:
                 app.conf.include = (*app.conf.include, _LATE_ACKS)
 
 
 def uses_ciphermq(app: Any) -> bool:
-    """Whether a Celery application takes its tasks from CipherMQ."""
+    """Return whether a Celery application reads its tasks from CipherMQ."""
     return bool(app.configured) and "cmq://" in str(app.conf.broker_read_url)
 
 
 def wrap_send_task(app: Any, wrapper: Callable[..., Any]) -> None:
-    """Pass all that `app` sends through ``wrapper(app, send_task, name, …)``. Idempotent.
+    """Route every task that `app` sends through ``wrapper(app, send_task, name, …)``. Idempotent.
 
-    Celery's signal before a publish can neither refuse nor redirect it."""
+    Celery's `before_task_publish` signal won't do, because it can neither refuse nor redirect a
+    task.
+    """
     wrappers = vars(app).setdefault("_ciphermq_wrappers", set())
     if wrapper not in wrappers:
         wrappers.add(wrapper)
@@ -58,14 +62,16 @@ def _send_task(app: Any, /, *args: Any, **options: Any) -> Any:
 
 
 def at_pool_process_exit(receiver: Callable[..., None]) -> None:
-    """Call `receiver` when a process of Celery's pool ends, which runs no `atexit` functions. The
-    receiver is held weakly."""
+    """Call `receiver` when a process of Celery's pool exits.
+
+    Such a process runs no `atexit` functions. Only a weak reference to `receiver` is kept.
+    """
     if (signals := sys.modules.get("celery.signals")) is not None:
         signals.worker_process_shutdown.connect(receiver)
 
 
 def has_transactional_tasks() -> bool:
-    """Whether this program may have a `TransactionalTask`."""
+    """Return whether this program has imported `TransactionalTask`, and so may use it."""
     return "ciphermq.kombu.tasks" in sys.modules
 
 
@@ -75,9 +81,11 @@ def _apps() -> list[Any]:
 
 
 def broadcast_type(exchange: str) -> str | None:
-    """The type of `exchange`, if an application of this process has a `Broadcast` queue on it.
+    """Return the type of `exchange` if a Celery app here has a `Broadcast` queue on it, or None.
 
-    Celery declares the exchange of every other queue before it sends a task."""
+    Only broadcast exchanges need this look-up. For every other queue, Celery declares the exchange
+    itself before it sends a task.
+    """
     for app in _apps():
         for queue in list(app.amqp.queues.values()) if app.configured else ():
             if isinstance(queue, Broadcast) and queue.exchange.name == exchange:
@@ -86,20 +94,20 @@ def broadcast_type(exchange: str) -> str | None:
 
 
 def is_control(name: str) -> bool:
-    """Whether an exchange or queue carries control commands, or the replies to them."""
+    """Return whether an exchange or queue carries Celery's control commands or their replies."""
     return name.endswith(".pidbox")
 
 
 def is_results(queue: str) -> bool:
-    """Whether this is a thread's result queue, which is named after a UUID of the thread."""
+    """Return whether `queue` is a result queue, which Celery names by a UUID for each thread."""
     return _THREAD_ID.fullmatch(queue) is not None
 
 
 def is_own_results(queue: str) -> bool:
-    """Whether a queue is that for the calling thread's results."""
+    """Return whether `queue` is the calling thread's own result queue."""
     return any(oid_from(app) == queue for app in _apps())
 
 
 def is_events(queue: str) -> bool:
-    """Whether a queue is that of a monitor such as Flower."""
+    """Return whether `queue` collects Celery's events for a monitor such as Flower."""
     return queue.startswith("celeryev.")

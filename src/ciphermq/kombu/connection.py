@@ -21,29 +21,31 @@ from ciphermq.errors import UsageError
 from ciphermq.transport.address import SCHEME
 
 _CONTROL_MAX_AGE: Final = 2.0 * limits.CLOCK_SKEW
-"""The maximum age of a control command. A fresh command from a machine whose clock is behind
-looks as old as the allowed clock skew."""
+"""The default maximum age of a control command. It must exceed the allowed clock skew, because a
+fresh command from a machine whose clock is behind can look that old."""
 
 
 class ConnectionSettings(msgspec.Struct, frozen=True):
     """How an application uses a broker."""
 
     url: str | None = None
-    """None: the identity's own broker."""
+    """The broker's URL, or None for the broker that the identity names."""
     prefix: str = ""
     """The prefix of all queue and exchange names."""
     identity: str | None = None
     """The `identity` argument of `ciphermq.connect`."""
     to: tuple[str, ...] = ()
-    """Who can read the messages; empty: this identity."""
+    """The clients that can read the sent messages. If empty, only this identity can."""
     senders: tuple[str, ...] = ()
-    """Whose messages are accepted; empty: this identity's and those of the clients in `to`."""
+    """The clients whose messages are accepted. If empty, these are this identity and the clients in
+    `to`."""
     timeout: float = limits.SEND_TIMEOUT
     """Seconds that a call waits for the broker."""
     max_size: int | None = None
-    """Bytes above which a message is refused; None: no limit."""
+    """The size in bytes above which a received message is refused, or None for no limit."""
     max_age: float | None = None
-    """Seconds after which a message is refused, from when it was sent or due; None: never."""
+    """The age in seconds above which a received message is refused, or None for no limit. The age
+    counts from when the message was sent or, if later, was due."""
     control_max_age: float = _CONTROL_MAX_AGE
     """Takes the place of `max_age` for Celery's control commands."""
     strict_routes: bool = False
@@ -55,7 +57,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True):
 def read_settings(
     url: str, transport_options: Mapping[str, Any] | None = None
 ) -> ConnectionSettings:
-    """The settings in a broker URL and in Kombu's transport options.
+    """Return the settings from a broker URL and Kombu's transport options.
 
     Raises:
         UsageError: An option is unknown or invalid, or has two different values.
@@ -87,7 +89,8 @@ def read_settings(
 
 
 def check_one_url(urls: Sequence[str]) -> None:
-    """Raise `UsageError` for Kombu's failover URLs: the client does the failover by itself."""
+    """Raise `UsageError` if Kombu was given several failover URLs. Our client fails over
+    by itself."""
     different = list(dict.fromkeys(url.strip() for url in urls if url.strip()))
     if len(different) > 1:
         servers = ",".join(dict.fromkeys(urlsplit(url).netloc for url in different))
@@ -97,9 +100,13 @@ def check_one_url(urls: Sequence[str]) -> None:
 
 
 def _own_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The values of our transport options. Other names may be Kombu's, or another transport's."""
+    """Return the parsed values of CipherMQ's transport options.
+
+    Other options are ignored, because they may belong to Kombu or to another transport.
+    """
     for name in options.keys() - _TRANSPORT_OPTIONS:
-        # A misspelt option would leave a check switched off.
+        # Refuse a near miss of one of our names, because a misspelt option would leave a check
+        # switched off.
         if meant := get_close_matches(str(name).lower(), _TRANSPORT_OPTIONS, n=1, cutoff=0.8):
             raise UsageError(f"there is no transport option {name!r}: write {meant[0]!r}")
     return {
@@ -159,7 +166,9 @@ _READERS: Final[Mapping[str, Callable[[Any], object]]] = {
 }
 
 _MAY_BE_EMPTY: Final = frozenset({"identity", "to", "senders", "timeout", "dead_letters_from"})
-"""Options whose empty value means the default. Elsewhere it would switch a check off."""
+"""The options for which an empty value means the default. For the other options an empty value is
+an error, because it would silently switch a check off."""
 
 _TRANSPORT_OPTIONS: Final = _READERS.keys() - {"identity", "to", "timeout"}
-"""The options for which messages a consumer accepts can also be set as transport options."""
+"""The options that can also be given as transport options: those that decide which messages a
+consumer accepts."""

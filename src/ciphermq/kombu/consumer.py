@@ -1,9 +1,9 @@
-"""Receives from one queue in the client's thread, for an application in others.
+"""Receives from one queue in the client's thread, for an application that runs in other threads.
 
-The broker redelivers unacked messages after a lost connection, while the application may still be
-processing them. So a consumer remembers which messages the application has. A message that comes
-again takes the place of its former delivery, and one whose ack was lost is acked again. Neither is
-delivered to the application twice.
+After a lost connection, the broker redelivers unacked messages, although the application may still
+be processing them. So a consumer remembers which messages the application holds. A redelivery of
+such a message replaces the earlier delivery, and a message whose ack was lost is acked again. In
+neither case does the application get the message twice.
 """
 
 from __future__ import annotations
@@ -24,21 +24,22 @@ from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.wakeup import Wakeup
 
 _REMEMBERED: Final = 4096
-"""Acked messages whose ids are remembered, in case the broker has not got the ack."""
+"""How many acked messages' ids are remembered, in case an ack has not reached the broker."""
 
 Answer = Callable[[Message], None]
-"""How the application settles a message: `Message.ack`, say."""
+"""A method that settles a message, such as `Message.ack` or `Message.reject`."""
 
 _Key = tuple[str | None, str]
 
 
 def _key(message: Message) -> _Key:
-    # A sender chooses its ids: without its name, its message could take the place of another's.
+    # The key includes the sender, because senders choose their own ids. Otherwise one sender's
+    # message could take the place of another sender's.
     return message.sender, message.id
 
 
 def _carrier(message: Message) -> bytes:
-    """The id of the batch that the broker has it in."""
+    """Return the id of the batch in which the broker stores `message`."""
     return (message.origin.carrier or message.origin).batch_id
 
 
@@ -55,13 +56,13 @@ class QueueConsumer:
         *,
         credit_step: int,
     ) -> None:
-        """`queue`: the broker's name."""
+        """Start consuming from `queue`, which is the queue's name at the broker."""
         self.ready: deque[AdmittedMessage] = deque()
         """Messages that have arrived, for the application to take."""
         self.failure: Exception | None = None
-        """Why no more will arrive."""
+        """The error that has ended this consumer, or None."""
         self.credit = 0
-        """Messages that the broker may still deliver."""
+        """How many more messages the broker may deliver."""
         self.cancelled = False
         self._wakeup = wakeup
         self._admission = admission
@@ -69,7 +70,8 @@ class QueueConsumer:
         self._held: dict[_Key, Message] = {}
         """The latest delivery of each message that is not settled."""
         self._acked: OrderedDict[_Key, None] = OrderedDict()
-        # A source gives credit in steps of its first prefetch.
+        # A source grants credit in steps whose size comes from its initial prefetch. So start with
+        # `credit_step`, and then set the prefetch to 0 until the channel grants credit.
         self._source = client.source(queue, prefetch=credit_step, **admission.client_options)
         self._source.feed.set_prefetch(0)
         self._steps = ReceiveLoop(
@@ -86,7 +88,8 @@ class QueueConsumer:
             while self._held or not self.cancelled:
                 if messages := list(iter(self._steps.buffer.next_message, None)):
                     self._receive(messages)
-                # A task may take, or wait, longer than the ack timeout: each step renews it.
+                # A task may run or wait for longer than the ack timeout. So each step also renews
+                # that timeout.
                 elif (step := self._steps.next_step(None, self._source.renewal)) is not None:
                     await step
             await self._steps.close()
@@ -101,7 +104,7 @@ class QueueConsumer:
             if key in self._held:
                 former, self._held[key] = self._held[key], message
                 if _carrier(former) != _carrier(message):
-                    former.ack()  # an Outbox has sent it again, and the broker has both
+                    former.ack()  # an Outbox has resent the message, so the broker has two copies
                 else:
                     former.settling.drop(former.bits)
             elif key in self._acked:
@@ -117,7 +120,7 @@ class QueueConsumer:
         self._prefetch.update()
 
     def settle(self, message: Message, answer: Answer) -> None:
-        """Settle a message that came from here."""
+        """Settle a message that this consumer has delivered, by calling `answer` on it."""
         self._settle(_key(message), answer)
         self._prefetch.update()
 
@@ -125,9 +128,11 @@ class QueueConsumer:
         message = self._held.pop(key, None)
         if message is None:
             return
-        # First, or the source would give the freed credit to this queue, whichever is next.
+        # Lower the prefetch before settling. Otherwise the source would give the freed credit back
+        # to this queue, even if it is another queue's turn.
         self._source.feed.set_prefetch(self.unacked + self.credit)
-        if answer in (Message.ack, Message.reject):  # first, so that an ack can wait for it
+        # Send the receipt before settling, so that the ack can wait for the receipt.
+        if answer in (Message.ack, Message.reject):
             self._receipt(message, rejected=answer is Message.reject)
         answer(message)
         if answer is Message.ack:
@@ -137,10 +142,13 @@ class QueueConsumer:
         if self.cancelled:
             self._source.wake()
         if self._prefetch.has_ready:
-            self._wakeup.set()  # now the application may have another one
+            self._wakeup.set()  # the prefetch limit now lets the application take another message
 
     def _receipt(self, message: Message, *, rejected: bool) -> None:
-        """Return a receipt, where an Inbox stands between the message and its effect."""
+        """Send a receipt if the sender wants one and this program has transactional tasks.
+
+        Only those tasks have an Inbox, which keeps a resent message from taking effect twice.
+        """
         note = self._source.on_settled
         if message.origin.receipts and note is not None and celery_hooks.has_transactional_tasks():
             note(message.origin, 1 << message.index, rejected)
@@ -149,7 +157,7 @@ class QueueConsumer:
 
     @property
     def unacked(self) -> int:
-        """Messages that have arrived and are not settled."""
+        """The number of messages that have arrived and are not settled."""
         return len(self._held)
 
     def grant(self, credit: int) -> None:
@@ -159,7 +167,8 @@ class QueueConsumer:
             self._source.feed.set_prefetch(self.unacked + credit)
 
     def requeue_newest(self) -> bool:
-        """Requeue a message that the application has not taken; False if there is none."""
+        """Requeue the newest message that the application has not taken. Return whether there was
+        one."""
         try:
             message = self.ready.pop().message
         except IndexError:
@@ -171,15 +180,16 @@ class QueueConsumer:
 
     @property
     def ended(self) -> bool:
-        """Whether it is cancelled, and all its messages are settled."""
+        """Whether the consumer is cancelled and all its messages are settled."""
         return self._task.done() and self.failure is None
 
     async def cancel(self) -> None:
-        """Receive no more. Messages that the application has taken can still be settled."""
+        """Stop receiving. Messages that the application has taken can still be settled."""
         if self.cancelled:
             return
         self.cancelled = True
-        # The broker first: it would deliver the requeued messages here again.
+        # Cancel at the broker before requeueing, or the broker would deliver the requeued messages
+        # to this consumer again.
         await self._source.end()
         while self.requeue_newest():
             pass

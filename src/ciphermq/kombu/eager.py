@@ -11,12 +11,12 @@ from typing import Any
 
 
 def is_django(connection: object) -> bool:
-    """Whether this is a connection of Django."""
+    """Return whether `connection` is one of Django's database connections."""
     return hasattr(connection, "in_atomic_block")
 
 
 def atomic(connection: Any) -> Any:
-    """A savepoint in the caller's transaction, or a transaction if none is open."""
+    """Return a context manager for a savepoint, or for a transaction if none is open."""
     if is_django(connection):
         return import_module("django.db.transaction").atomic(connection.alias)
     if (session := _of_sqlalchemy(connection)) is not None:
@@ -25,7 +25,10 @@ def atomic(connection: Any) -> Any:
 
 
 def begin_as_a_call_would(connection: Any) -> None:
-    """Begin the transaction that adding to the Outbox would begin, which the caller commits."""
+    """Begin a transaction on `connection`, as a non-eager call would by adding to the Outbox.
+
+    The caller then commits or rolls back the eager task's work, as it would a real call.
+    """
     if (session := _of_sqlalchemy(connection)) is not None:
         if not session.in_transaction():
             session.begin()

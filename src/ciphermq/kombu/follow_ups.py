@@ -1,8 +1,8 @@
-"""The tasks that Celery sends for a task that has run: its follow-ups.
+"""Recognises and sends follow-ups: the tasks that Celery sends because another task has run.
 
-They are the next step of its chain, its callbacks and errbacks, its chord's body, its retry and its
-replacement. Celery sends them through the same calls as an application does, but no application is
-there to commit them or to handle their errors.
+A task's follow-ups are the next step of its chain, its callbacks and errbacks, its chord's body,
+its retry and its replacement. Celery sends them through the same calls that an application uses.
+But no application code is there to commit them or to handle their errors.
 """
 
 from __future__ import annotations
@@ -15,18 +15,20 @@ from celery import signals, signature
 Kind = Literal["successor", "errback", "chord body"]
 
 CHORD_PART: Final = "celery.accumulate"
-"""The built-in task that gives a committed task's result to its chord."""
+"""The built-in task that passes a committed task's result on to its chord."""
 
 _CHORD_UNLOCK: Final = "celery.chord_unlock"
 _NEXT_STEP: Final = "ciphermq_next_step"
 _LINKS: Final = ("chain", "chord", "link", "link_error")
-"""The options whose values are signatures."""
+"""The task options whose values are Celery signatures."""
 
 
 def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
-    """What the task `name`, sent with `options`, is for the task that a worker is `running`.
+    """Return which kind of follow-up of the `running` task the task `name` is.
 
-    None: the application has called it, in the task's body or in a hook."""
+    Return None if it is no follow-up, because the application itself has called it, in the running
+    task's body or in a hook. `options` are the options that it is sent with.
+    """
     if running is None or running.request.is_eager:
         return None
     request, task_id = running.request, options.get("task_id")
@@ -43,7 +45,9 @@ def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
     }
     for kind, source in sources.items():
         for each in _members(source):
-            # Celery gives a follow-up its id in advance, or passes on the id of the first task.
+            # The name alone could also be the application's own call. Celery's follow-up either has
+            # the id that it was assigned in advance, or carries the id of the workflow's first task
+            # (`root_id`).
             if each["task"] == name and (
                 options.get("root_id") or (task_id and task_id == each["options"].get("task_id"))
             ):
@@ -52,7 +56,8 @@ def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
 
 
 def _note_next_step(task: Any, **_: object) -> None:
-    # Celery 5.5 removes the step from the request's chain before it sends it.
+    # Celery 5.5 removes the next step from the request's chain before it sends the step. So save
+    # the step now, for `kind_of`.
     if task.request.chain:
         setattr(task.request, _NEXT_STEP, task.request.chain[-1:])
 
@@ -61,7 +66,7 @@ signals.task_prerun.connect(_note_next_step)
 
 
 def linked(options: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
-    """All signatures that can follow a task that is sent with `options`."""
+    """Yield every signature that can follow, directly or not, a task sent with `options`."""
     waiting, seen = [options], set()
     while waiting:
         following = waiting.pop()
@@ -73,7 +78,7 @@ def linked(options: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
 
 
 def _members(canvas: Any) -> Iterator[Mapping[str, Any]]:
-    """A signature or a list of them, and the members of each chain, group and chord."""
+    """Yield the signatures in `canvas`, including the members of its chains, groups and chords."""
     if not isinstance(canvas, Mapping):
         for each in () if canvas is None or isinstance(canvas, str) else canvas:
             yield from _members(each)
@@ -84,7 +89,10 @@ def _members(canvas: Any) -> Iterator[Mapping[str, Any]]:
 
 
 def send_successors(task: Any, result: object) -> None:
-    """Send now what Celery would send after the running `task` has returned `result`."""
+    """Send the running task's callbacks, next chain step and chord result now.
+
+    Celery would send them only after the task has returned `result`.
+    """
     app, request = task.app, task.request
     options = {"parent_id": request.id, "root_id": request.root_id or request.id}
     if app.conf.task_inherit_parent_priority:
@@ -95,8 +103,9 @@ def send_successors(task: Any, result: object) -> None:
         *rest, step = request.chain
         signature(step, app=app).apply_async((result,), chain=rest, **options)
     if request.chord:
-        # The result backend counts a chord's members, and takes no part in a transaction. So
-        # another message takes this task's place in the chord, as after `Task.replace`.
+        # The result backend counts a chord's finished members, but can't take part in our
+        # transaction. So we send a built-in task that only passes on the result. It takes this
+        # task's place in the chord, as after `Task.replace`.
         options = task.signature_from_request().options
         options |= dict.fromkeys(("chain", "link", "link_error", "expires", "shadow"))
         options |= {"ignore_result": False, "serializer": task.serializer}
@@ -104,5 +113,5 @@ def send_successors(task: Any, result: object) -> None:
 
 
 def forget_successors(request: Any) -> None:
-    """Keep Celery from sending again what `send_successors` has sent."""
+    """Clear the request's successors, so that Celery doesn't resend what `send_successors` sent."""
     request.callbacks = request.chain = request.chord = None

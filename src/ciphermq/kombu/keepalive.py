@@ -1,8 +1,8 @@
 """Keeps the broker from deleting short-lived queues that nobody consumes from yet.
 
-The broker deletes a reply queue that has no consumer for `limits.REPLY_QUEUE_UNUSED` seconds. A
-program may ask for a task's result later than that, so it holds a consumer without credit on the
-queue. All but `KeepAlive.renew` runs in the client's thread.
+The broker deletes a reply queue that has had no consumer for `limits.REPLY_QUEUE_UNUSED` seconds. A
+program may ask for a task's result later than that. So we keep a consumer without credit on the
+queue. Everything here except `KeepAlive.renew` runs in the client's thread.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from ciphermq.client.client import Client
 from ciphermq.client.receiving.subscription import Subscription
 
 _MAX_QUEUES: Final = limits.MAX_CONSUMERS_PER_CONNECTION // 4
-"""Queues that a client keeps alive, the most recently declared ones. Celery declares one for each
-thread that calls a task, and doesn't say when the thread has ended."""
+"""The most queues that a client keeps alive; the most recently declared ones are kept. Celery
+declares a queue for each thread that calls a task, and doesn't tell us when the thread has ended.
+"""
 
 
 @dataclass(slots=True)
@@ -26,7 +27,8 @@ class _KeptQueue:
     holders: set[object]
     exclusive: bool
     declared: int
-    """The number of its latest declaration."""
+    """The sequence number of the queue's latest declaration, to find the least recently used queue.
+    """
 
 
 class KeepAlive:
@@ -38,13 +40,14 @@ class KeepAlive:
         self._declarations = count()
 
     def share(self, queue: str, holder: object) -> bool:
-        """Keep `queue` for `holder` too, if it is kept already and still exists."""
+        """Add `holder` to a queue that is already kept alive. Return False if it is not."""
         if self.is_consuming(queue):
             self._kept[queue].holders.add(holder)
         return self.renew(queue, holder)
 
     def renew(self, queue: str, holder: object) -> bool:
-        """Count `queue` as just declared, if it is kept for `holder` and still exists."""
+        """Mark `queue` as just declared. Return False unless it is being kept alive
+        for `holder`."""
         kept = self._kept.get(queue)
         if kept is None or kept.consumer.feed.failure is not None or holder not in kept.holders:
             return False
@@ -52,7 +55,7 @@ class KeepAlive:
         return True
 
     def is_consuming(self, queue: str) -> bool:
-        """Whether one of the consumers of `queue` is from here."""
+        """Return whether `queue` has a working keep-alive consumer."""
         kept = self._kept.get(queue)
         return kept is not None and kept.consumer.feed.failure is None
 
@@ -66,18 +69,19 @@ class KeepAlive:
         consumer.start()
         if failed is not None:
             await failed.consumer.close()
-        # An exclusive queue lasts as long as its connection.
+        # Drop the least recently declared queues over the limit. Exclusive queues are exempt,
+        # because they must last as long as their connection.
         order = [(kept.declared, name) for name, kept in self._kept.items() if not kept.exclusive]
         for _, name in sorted(order)[:-_MAX_QUEUES]:
             await self.drop(name)
 
     async def drop(self, queue: str) -> None:
-        """Keep `queue` no longer, whoever holds it."""
+        """Stop keeping `queue` alive, even if it still has holders."""
         if (kept := self._kept.pop(queue, None)) is not None:
             await kept.consumer.close()
 
     async def release(self, holder: object) -> None:
-        """Release all queues of `holder`."""
+        """Remove `holder` from all queues, and stop keeping those that have no holder left."""
         for kept in self._kept.values():
             kept.holders.discard(holder)
         for name, kept in list(self._kept.items()):

@@ -1,8 +1,8 @@
 """Keeps a worker from acking a task with `acks_late` whose follow-up could not be sent.
 
-Celery takes that error for the task's own failure: it acks the task, and the rest of the chain is
-lost. It has no hook between sending and acking, so importing this module wraps each task's tracer,
-the function that runs the task and then sends its follow-ups.
+If sending a follow-up fails, Celery treats the error as the task's own failure. It acks the task,
+and the rest of the chain is lost. Celery has no hook between sending and acking. So importing this
+module wraps each task's tracer, the function that runs the task and then sends its follow-ups.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from ciphermq.errors import BatchTooLarge, UsageError
 from ciphermq.kombu import celery_hooks, follow_ups
 
 FOLLOW_UP_PAUSE: Final = 5.0  # limit
-"""How long a Celery worker waits after it could not send what follows a task, before it requeues
-the task or tries again."""
+"""How long a Celery worker waits after failing to send a task's follow-up, such as the next step of
+a chain. It then requeues the task or tries to send again."""
 
 _log = get_logger("client.kombu")
 
@@ -34,14 +34,18 @@ _log = get_logger("client.kombu")
 @dataclass
 class _TaskRun:
     has_sent: bool = False
-    """Whether one of its follow-ups has been sent."""
+    """Whether any of the task's follow-ups has been sent."""
 
 
 _run: ContextVar[_TaskRun | None] = ContextVar("ciphermq task run", default=None)
 
 
 class _FollowUpNotSent(BaseException):
-    """Leaves Celery's tracer. An `Exception` would be stored there as the task's result."""
+    """Raised to escape from Celery's tracer when a follow-up can't be sent.
+
+    It is a `BaseException` because the tracer would catch an `Exception` and store it as the task's
+    result.
+    """
 
     def __init__(self, reason: str, *, requeue: bool) -> None:
         self.reason = reason
@@ -50,7 +54,8 @@ class _FollowUpNotSent(BaseException):
 
 def _send(app: Any, send: Callable[..., Any], /, name: str, *args: Any, **options: Any) -> Any:
     run, running = _run.get(), app.current_worker_task
-    # An error in a task's transaction rolls that back, and `TransactionalTask` handles it.
+    # Inside a task's transaction, a failed send rolls the transaction back, and `TransactionalTask`
+    # handles the error.
     if run is None or celery_hooks.transaction.get() is not None:
         return send(name, *args, **options)
     if (kind := follow_ups.kind_of(running, name, options)) is None:
@@ -58,14 +63,18 @@ def _send(app: Any, send: Callable[..., Any], /, name: str, *args: Any, **option
     while True:
         try:
             result = send(name, *args, **options)
-        except EncodeError:  # the task has returned what can't be serialised, so it has failed
+        # The task's return value can't be serialised, so the task itself has failed.
+        except EncodeError:
             raise
         except Exception as error:
             reason = f"its {kind} {name} was not sent: {failures.reason(error)}"
-            # Celery sends the errbacks of a rejected task, which would fail once more.
+            # These errors are permanent, so dead-letter the task. But if an errback has failed,
+            # requeue the task: for a dead letter Celery would send the errbacks, and fail again.
             if isinstance(error, BatchTooLarge | UsageError):
                 raise _FollowUpNotSent(reason, requeue=kind == "errback") from error
-            # A second run would send the others again, and a chord counts each member only once.
+            # Requeue the task only if running it again is harmless. A second run would repeat the
+            # follow-ups that were already sent. It would also not trigger a chord's body, because a
+            # chord counts each member only once. In those cases, keep trying to send.
             if not run.has_sent and kind != "chord body":
                 raise _FollowUpNotSent(reason, requeue=True) from error
             _log.warning("a task waits to send its follow-up", task=running.name, reason=reason)
@@ -86,7 +95,8 @@ def _trace(
     except (Reject, MemoryError):
         raise
     except Exception as error:
-        # Celery comes to the chord and the errbacks only after it has stored the task's result.
+        # Celery handles the chord and the errbacks only after it has stored the task's result. If
+        # storing has failed, they would be lost, so such a task is requeued.
         if not request or not (request.get("chord") or request.get("errbacks")):
             raise
         return _rejected(task, f"its result was not stored: {failures.reason(error)}", requeue=True)
@@ -95,7 +105,8 @@ def _trace(
 
 
 def _rejected(task: Any, reason: str, *, requeue: bool) -> Any:
-    """What a tracer returns for a task that has raised `Reject`."""
+    """Log the rejection, and return what Celery's tracer returns for a task that
+    raises `Reject`."""
     if requeue:
         _log.warning("a task is requeued", task=task.name, reason=reason)
         time.sleep(FOLLOW_UP_PAUSE)

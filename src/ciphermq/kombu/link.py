@@ -1,7 +1,8 @@
-"""One Kombu connection's use of its client: its consumers, its queues, and what it is sending.
+"""Links one Kombu connection to the shared client, and holds its consumers, queues and sends.
 
-The client's thread refers to the link, and the link refers to nothing of Kombu's. So the garbage
-collector can take a Kombu connection that a program has dropped, which then closes its link.
+The client's thread refers to the link, but the link refers to none of Kombu's objects. So a Kombu
+connection that the program has dropped can be garbage-collected, and its finaliser then closes the
+link.
 """
 
 from __future__ import annotations
@@ -33,20 +34,23 @@ _log = get_logger("client.kombu")
 
 
 class BrokerLink:
-    """A member of a `shared.SharedClient`. Its coroutines run in the client's thread."""
+    """One Kombu connection's share of a `shared.SharedClient`.
+
+    Its coroutines run in the client's thread.
+    """
 
     def __init__(self, settings: ConnectionSettings, connect_timeout: float | None) -> None:
-        """Connect. Raises what `ciphermq.connect` does."""
+        """Join a shared client, connecting if needed. Raises the errors of `ciphermq.connect`."""
         self.settings = settings
         self.wakeup = Wakeup()
         """Set when something has arrived for the application."""
         self._closed = False
         self._consumers: list[QueueConsumer] = []
-        """Also the cancelled ones that have unsettled messages."""
+        """The active consumers, and the cancelled ones that still have unsettled messages."""
         self._fetched: set[Message] = set()
         self._events: set[asyncio.Task[None]] = set()
         self._event_failure: str | None = None
-        """Why the last event was not sent; None if it was."""
+        """Why the last event could not be sent, or None if it was sent."""
         try:
             self._shared = shared.join(self, settings, connect_timeout or limits.CONNECT_TIMEOUT)
         except WaitTimeout as error:
@@ -58,21 +62,23 @@ class BrokerLink:
 
     @property
     def load(self) -> int:
-        """The consumers that it has; before the first, the one that it is expected to start."""
+        """The number of active consumers. A link that has never had one counts as 1."""
         return sum(not each.cancelled for each in self._consumers) if self._consumers else 1
 
     # --- from the application's threads ---------------------------------------------------------
 
     @property
     def usable(self) -> bool:
-        """Whether it can still work: it is open, and in its own process."""
+        """Whether the link is open and belongs to this process, not to the parent of a fork."""
         return not self._closed and not self._loop.over
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Do `work` in the client's thread, and return its result.
 
-        A `WaitTimeout` becomes the error that Celery applications know. Kombu doesn't
-        publish again after it, since the message may be stored."""
+        A `WaitTimeout` is raised as Kombu's `OperationalError`, which Celery applications know.
+        Kombu doesn't publish again after that error. This matters because the broker may have
+        stored the message.
+        """
         if self._closed:
             work.close()
             raise UsageError("this connection is closed")
@@ -89,8 +95,9 @@ class BrokerLink:
         """Cancel a consumer that `consume` started."""
         if not self.usable:
             return
-        with suppress(UsageError):  # another thread has just closed it
-            if self._loop.inside:  # called by a finaliser
+        with suppress(UsageError):  # another thread has just closed the client
+            # A finaliser has called us in the client's thread, which can't wait for itself.
+            if self._loop.inside:
                 self._loop.start(consumer.cancel())
             else:
                 self.run(consumer.cancel())
@@ -103,7 +110,7 @@ class BrokerLink:
                     self._loop.join()
 
     def close_soon(self) -> concurrent.futures.Future[bool] | None:
-        """Begin to `close`. The garbage collector may call this, in any thread."""
+        """Start to `close`, without waiting. The garbage collector may call this in any thread."""
         usable, self._closed = self.usable, True
         self.wakeup.close()
         if usable:
@@ -114,9 +121,10 @@ class BrokerLink:
     # --- events -----------------------------------------------------------------------------------
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Send an event or a command to all workers by `work`, without waiting for it.
+        """Start `work`, which sends an event or a command to all workers, without waiting for it.
 
-        An error is logged once, since a worker has an event every two seconds."""
+        A repeated error is logged only once, because a worker sends an event every two seconds.
+        """
         self._loop.call(self._start_event, work)
 
     def _start_event(self, work: Coroutine[Any, Any, None]) -> None:
@@ -139,12 +147,14 @@ class BrokerLink:
     async def consume(
         self, queue: str, prefetch: ChannelPrefetch, *, no_ack: bool
     ) -> QueueConsumer | None:
-        """A consumer that sets `wakeup` when a message is ready; None if there is no such queue."""
+        """Start a consumer that sets `wakeup` for each message, or return None if `queue` is
+        missing."""
         name = await self.topology.find(queue)
         if name is None:
             return None
-        # With larger steps than one, a free process of a worker would wait until other tasks have
-        # ended too. Results need no process, and a frame of credit for each would wake the broker.
+        # Credit is granted one message at a time. With larger steps, a worker's free process would
+        # stay idle until other tasks had ended too. Results are the exception: they need no
+        # process, and a credit frame for each result would wake the broker needlessly.
         step = limits.DEFAULT_PREFETCH if no_ack and celery_hooks.is_results(queue) else 1
         consumer = QueueConsumer(
             self.client, name, self._admission(queue), prefetch, self.wakeup, credit_step=step
@@ -153,7 +163,10 @@ class BrokerLink:
         return consumer
 
     async def fetch(self, queue: str) -> AdmittedMessage | None:
-        """The oldest accepted message of a queue, for `settle_fetched`; None if none waits."""
+        """Return the oldest accepted message of a queue, or None if there is none.
+
+        The caller settles the message with `settle_fetched`.
+        """
         name = await self.topology.find(queue)
         if name is None:
             return None
@@ -173,16 +186,17 @@ class BrokerLink:
     def settle_fetched(self, message: Message, answer: Answer) -> None:
         """Settle a message from `fetch`."""
         self._fetched.discard(message)
-        # Celery looks at a task's state and requeues it. That is no failed delivery attempt, and a
-        # back-off would deliver this state after a newer one.
+        # Celery fetches a task's state only to look at it, and then requeues it. That is not a
+        # failed delivery attempt, and a back-off would deliver this state after a newer one. So a
+        # nack becomes a release.
         (Message.release if answer is Message.nack else answer)(message)
-        self.wakeup.set()  # it counted towards its channel's prefetch limit
+        self.wakeup.set()  # the message no longer counts towards its channel's prefetch limit
 
     def _admission(self, queue: str) -> MessageAdmission:
         return MessageAdmission(self.settings, self.client.name, self.topology.routes, queue)
 
     async def finish(self) -> None:
-        """See `shared.Member.finish`."""
+        """Wait for the events being sent, requeue unsettled messages, and release the queues."""
         if self._events:
             await asyncio.wait(self._events, timeout=limits.CLOSE_TIMEOUT)
         for message in list(self._fetched):

@@ -9,14 +9,18 @@ from celery.worker.request import Request
 
 
 class RejectForOutage(Reject):
-    """Tells the worker's main process, which has the message, that the task is not at fault."""
+    """Tells the worker's main process, which holds the message, that the task is not at fault."""
 
 
 class OutageRequest(Request):
-    """A task's request in the worker's main process. Kombu's `reject` can't carry a reason."""
+    """Celery's request class, extended to requeue a task without blame on `RejectForOutage`.
+
+    It runs in the worker's main process. It is needed because Kombu's `reject` can't carry a
+    reason.
+    """
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         if issubclass(exc_info.type, RejectForOutage):
-            # Celery's own reject follows, and finds the message settled.
+            # Celery will reject the message next. That does nothing, because it is already settled.
             self.message.channel.qos.release(self.message.delivery_tag)
         return super().on_failure(exc_info, *args, **kwargs)

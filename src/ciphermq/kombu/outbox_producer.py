@@ -1,4 +1,4 @@
-"""Adds a task's message to an Outbox, where the transport would have published it."""
+"""Adds a task's message to an Outbox instead of publishing it."""
 
 from __future__ import annotations
 
@@ -20,13 +20,16 @@ if TYPE_CHECKING:
     from ciphermq.client.outbox.postgres.postgres_outbox import PostgresOutbox
 
 AddTask = Callable[[Any], None]
-"""Adds one message in the open transaction of a connection. With None, it commits the message on
-the Outbox's own connection."""
+"""A function that adds one message to the Outbox, in the open transaction of the given connection.
+Given None, it commits the message on the Outbox's own connection."""
 
 
 class OutboxProducer:
-    """Takes the place of Kombu's producer in one call. It is also the channel of a real one, which
-    serialises and compresses."""
+    """Stands in for Kombu's producer during one call of a task.
+
+    To serialise and compress the message, it uses a real `Producer` and acts as that producer's
+    channel.
+    """
 
     def __init__(
         self,
@@ -38,8 +41,12 @@ class OutboxProducer:
         receipt: bool = True,
         too_large: Callable[[Callable[[], None]], None] | None = None,
     ) -> None:
-        """`store` chooses the message's transaction. If the message doesn't fit the Outbox,
-        `too_large` gets a function that publishes it directly; without that, the call fails."""
+        """Wrap the producer `real`.
+
+        `store` chooses the transaction in which the message is added. If the message is too large
+        for the Outbox, `too_large` is called with a function that publishes it directly. Without
+        `too_large`, the call fails.
+        """
         self._too_large = too_large
         self._published: tuple[Any, dict[str, Any]] = None, {}
         self._app = app
@@ -52,11 +59,12 @@ class OutboxProducer:
         return getattr(self._real, name)
 
     def publish(self, body: Any, **options: Any) -> None:
-        # This event would announce a task that may be rolled back.
+        # Drop Celery's "task-sent" event, because it would announce a task that may be rolled back.
         if options.get("routing_key") == "task.sent" and isinstance(body, dict) and "type" in body:
             return
         self._published = body, options.copy()
-        # Workers declare their queues. Until one has, the relay holds the task.
+        # Declare nothing here. Workers declare their queues, and the relay holds the task until its
+        # queue exists.
         options |= {"declare": None, "retry": False}
         Producer(self, auto_declare=False).publish(body, **options)
 

@@ -1,4 +1,4 @@
-"""A Kombu message as the payload of a sealed one::
+"""Encodes a Kombu message as the payload of a sealed message, in this format::
 
 JSON with all but the body, "\\n", the body
 """
@@ -17,14 +17,14 @@ from ciphermq.errors import MalformedBatch
 
 
 def encode(message: dict[str, Any]) -> bytes:
-    """A Kombu message as a payload."""
+    """Encode a Kombu message as a payload."""
     body = message["body"]
     head = dumps({name: value for name, value in message.items() if name != "body"})
     return b"\n".join((head.encode(), body.encode() if isinstance(body, str) else bytes(body)))
 
 
 def decode_head(message: Message) -> dict[str, Any]:
-    """All of a Kombu message but its body. Raises `MalformedBatch` for any other message."""
+    """Return a Kombu message without its body. Raises `MalformedBatch` if Kombu didn't send it."""
     if message.file is None:
         payload = message.payload
         line = payload[: payload.find(b"\n") + 1]
@@ -43,23 +43,26 @@ def decode_head(message: Message) -> dict[str, Any]:
 
 
 def decode_body(message: Message) -> bytes:
-    """The body of a message whose head could be decoded."""
+    """Return the body of a message whose head has been decoded successfully."""
     payload = message.payload if message.file is None else message.file.read_bytes()
     return payload.partition(b"\n")[2]
 
 
 def encode_origin(message: Message) -> str:
-    """What an Inbox knows a message by, as text: Celery passes it to another process."""
+    """Encode the data by which an Inbox identifies a message.
+
+    The result is text, because Celery passes it to another process.
+    """
     return msgspec.json.encode((message.origin, message.index)).decode()
 
 
 def decode_origin(text: str) -> tuple[DeliveryInfo, int]:
-    """The message's batch and its position there."""
+    """Decode the result of `encode_origin`: the message's batch, and its index in that batch."""
     return msgspec.json.decode(text, type=tuple[DeliveryInfo, int])
 
 
 def eta_of(head: dict[str, Any]) -> datetime | None:
-    """When Celery wants a task to run; None: at once."""
+    """Return the time at which Celery wants a task to run, or None to run it at once."""
     try:
         at = datetime.fromisoformat((head.get("headers") or {})["eta"])
     except (KeyError, TypeError, ValueError):

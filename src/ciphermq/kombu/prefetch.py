@@ -1,12 +1,13 @@
 """One prefetch limit for all the consumers of a channel.
 
-AMQP's limit counts a channel's unacked messages, from whichever queue. The broker counts credit for
-each consumer, and credit can't be taken back. Every queue needs some while the channel has
-capacity, since any of them may get the next message. So more messages than the limit can arrive,
-and a worker that is busy for an hour must not hold them: it requeues them for other workers.
+AMQP's prefetch limit counts a channel's unacked messages from all its queues together. Our broker
+instead counts credit for each consumer, and credit can't be taken back. While the channel has
+capacity, every queue needs some credit, because any of them may get the next message. So more
+messages than the limit can arrive. A worker that is busy for an hour must not hold the excess, so
+it requeues the excess for other workers.
 
-To keep that rare, capacity is offered to one queue at a time, round-robin, and to the next only if
-no message follows. All of this runs in the client's thread.
+To make an excess rare, free capacity is offered to one queue at a time, round-robin. The next queue
+gets an offer only if no message follows. All of this runs in the client's thread.
 """
 
 from __future__ import annotations
@@ -18,16 +19,18 @@ from typing import Final, Protocol
 from ciphermq._common import limits
 
 _OFFER_TIMEOUT: Final = 0.05
-"""Seconds after which free capacity is offered to the next queue: more than a round trip."""
+"""Seconds to wait for a message before free capacity is offered to the next queue. This is longer
+than a round trip."""
 _EXCESS_LINGER: Final = 0.25
-"""Seconds for which a channel may be over its limit. Short tasks use the excess up meanwhile."""
+"""Seconds for which a channel may stay over its limit before the excess is requeued. Short tasks
+use up the excess in that time."""
 
 
 class LimitedConsumer(Protocol):
-    """A consumer, as its channel's limit sees it."""
+    """The interface that `ChannelPrefetch` needs from a consumer."""
 
     credit: int
-    """Messages that the broker may still deliver."""
+    """How many more messages the broker may deliver."""
 
     @property
     def ready(self) -> Sized:
@@ -35,13 +38,14 @@ class LimitedConsumer(Protocol):
 
     @property
     def unacked(self) -> int:
-        """Messages that have arrived and are not settled."""
+        """The number of messages that have arrived and are not settled."""
 
     def grant(self, credit: int) -> None:
-        """Raise `credit` to this."""
+        """Raise the consumer's credit to `credit`, if it is lower."""
 
     def requeue_newest(self) -> bool:
-        """Requeue a message that the application has not taken; False if there is none."""
+        """Requeue the newest message that the application has not taken. Return whether there was
+        one."""
 
 
 class ChannelPrefetch:
@@ -50,12 +54,13 @@ class ChannelPrefetch:
     def __init__(self) -> None:
         self._limit = 0
         self._consumers: list[LimitedConsumer] = []
-        """The one that was granted credit last is at the end."""
+        """The consumers in round-robin order, with the one that was most recently granted credit
+        last."""
         self._offer: asyncio.TimerHandle | None = None
         self._requeue: asyncio.TimerHandle | None = None
 
     def set_limit(self, limit: int) -> None:
-        """Allow `limit` unacked messages; 0: the client's default."""
+        """Allow `limit` unacked messages. With 0, each queue gets the client's default prefetch."""
         self._limit = limit
         self.update()
 
@@ -77,13 +82,15 @@ class ChannelPrefetch:
 
     @property
     def _free(self) -> int:
-        # Without a limit the application takes all that arrives, and each queue has the default.
+        # Without a limit, the application takes every message that arrives, and each queue gets the
+        # default prefetch.
         if not self._limit:
             return limits.DEFAULT_PREFETCH
         return self._limit - sum(consumer.unacked for consumer in self._consumers)
 
     def update(self) -> None:
-        """React to a message that has arrived or was settled."""
+        """Grant credit, or schedule the requeue of an excess, after a message arrived or was
+        settled."""
         free, loop = self._free, asyncio.get_running_loop()
         if self._offer is not None:
             self._offer.cancel()

@@ -1,7 +1,7 @@
 """Sends what an application publishes.
 
-A task for later goes to the broker with its time, and comes to a worker when it is due: no worker
-has to hold it.
+A task with an ETA is sent as a delayed message. The broker delivers it when it is due, so no worker
+has to hold it until then.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from ciphermq.kombu.link import BrokerLink
 from ciphermq.kombu.payload import encode, eta_of
 
 _TRANSIENT: Final = 1
-"""AMQP's delivery mode of messages that may be lost."""
+"""AMQP's delivery mode for messages that may be lost."""
 
 
 def publish(link: BrokerLink, message: dict[str, Any], exchange: str, key: str) -> None:
     """Publish a message from Kombu's `prepare_message`, and wait until it is on the broker's disk.
 
-    An event is not waited for. Raises `Unroutable` if no queue takes a message that must not be
-    lost; a broadcast may have no listeners.
+    Transient broadcasts, such as Celery's events, are sent without waiting. Raises `Unroutable` if
+    no queue takes a persistent message, unless it is a broadcast, which may have no listeners.
     """
     transient = message["properties"].get("delivery_mode") == _TRANSIENT
     results.claim(message["properties"].get("reply_to"))
@@ -49,9 +49,11 @@ async def _send(
             await link.senders.send(destination, payload, ttl, due)
             return
         except (Unroutable, NotFound, AccessRefused, ConnectionLost) as error:
-            # After an attempt that had no answer, the refusal is the cause of a `ConnectionLost`.
+            # If an earlier attempt got no answer, the broker's refusal arrives as the `__cause__`
+            # of a `ConnectionLost`.
             refusal = error.__cause__ if isinstance(error, ConnectionLost) else error
-            no_exchange = isinstance(refusal, NotFound | AccessRefused)  # the broker may say either
+            # For a missing exchange, the broker may raise either.
+            no_exchange = isinstance(refusal, NotFound | AccessRefused)
             if no_exchange and await link.topology.declare_broadcast(exchange):
                 await _send(link, message, exchange, key, transient=transient)
                 return
@@ -63,15 +65,16 @@ async def _send(
 
 
 def timing(message: dict[str, Any]) -> tuple[float | None, datetime | None]:
-    """A message's time to live in seconds, and when it is due."""
+    """Return a message's time to live in seconds and its due time. At least one of them is None."""
     ttl = _time_to_live(message)
     return ttl, _due(message) if ttl is None else None
 
 
 def _time_to_live(message: dict[str, Any]) -> float | None:
-    """Seconds after which the broker should drop a message, from AMQP's property in ms.
+    """Return the seconds after which the broker should drop a message, from AMQP's `expiration`.
 
-    None for a task that expires: a worker of Celery looks at the time itself, and tells the caller.
+    Return None for a Celery task with `expires`. Such a task must reach a worker, which checks the
+    time itself and tells the caller that the task has expired.
     """
     if (message.get("headers") or {}).get("expires"):
         return None
@@ -83,9 +86,9 @@ def _time_to_live(message: dict[str, Any]) -> float | None:
 
 
 def _due(message: dict[str, Any]) -> datetime | None:
-    """When the broker should deliver a task that Celery wants to run later; None: at once."""
+    """Return when the broker should deliver a task with an ETA, or None to deliver it at once."""
     at = eta_of(message)
     if at is None:
         return None
-    # The worker waits for the rest of a longer time.
+    # The broker's delay is limited. If the ETA is later, the worker waits for the remaining time.
     return min(at, datetime.now(UTC) + timedelta(seconds=limits.MAX_DELAY - limits.CLOCK_SKEW))

@@ -1,9 +1,10 @@
-"""Keeps a thread that has ended from taking the results of a later one.
+"""Keeps the consumer of a thread that has ended from taking a later thread's task results.
 
-With ``rpc://`` Celery names a thread's result queue by the thread's id, and never cancels its
-consumer. A later thread or greenlet gets the same id, and with it the same queue. Until the old
-consumer is collected, which under gevent is never, the broker would share the results between both.
-So a thread's first call of a task cancels the consumers that its predecessors have left.
+With ``rpc://``, Celery names a thread's result queue after the thread's id, and never cancels its
+consumer. A later thread or greenlet can get the same id, and so the same queue. The broker would
+then split the results between the old and the new consumer until the old one is garbage-collected,
+which under gevent never happens. So when a thread first calls a task, it cancels the consumers that
+earlier threads have left on its queue.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from ciphermq.kombu import celery_hooks
 
 
 class ResultQueue:
-    """One thread's use of a result queue. The thread and the queue's consumers hold it."""
+    """One thread's use of a result queue. It lives while the thread or a consumer refers to it."""
 
     def __init__(self) -> None:
         self.cancels: list[Callable[[], None]] = []
-        """Each cancels one of the consumers."""
+        """For each of the queue's consumers, a function that cancels it."""
 
 
 _newest: WeakValueDictionary[str, ResultQueue] = WeakValueDictionary()
@@ -31,11 +32,15 @@ _thread = threading.local()
 
 
 def claim(reply_to: object) -> None:
-    """The calling thread is about to send a message whose answer goes to the queue `reply_to`."""
+    """Claim the result queue `reply_to` for this thread, and cancel earlier threads' consumers.
+
+    Call this before sending a message whose answer goes to that queue.
+    """
     if not isinstance(reply_to, str) or not celery_hooks.is_results(reply_to):
         return
     claimed: dict[str, ResultQueue] = vars(_thread)
-    # A worker passes on its callers' queues, and a program may give all its threads the same.
+    # Claim a queue only once, and only if it is this thread's own. A worker passes on its callers'
+    # queues, and a program may give all its threads the same queue.
     if reply_to in claimed or not celery_hooks.is_own_results(reply_to):
         return
     former = _newest.get(reply_to)
@@ -45,7 +50,10 @@ def claim(reply_to: object) -> None:
 
 
 def register(queue: str, cancel: Callable[[], None]) -> ResultQueue | None:
-    """Note a new consumer, which must hold the result; None if `queue` is no thread's."""
+    """Register how to cancel a new consumer of `queue`, if a thread has claimed that queue.
+
+    Return the claim, to which the consumer must keep a reference, or None if there is no claim.
+    """
     found = _newest.get(queue)
     if found is not None:
         found.cancels.append(cancel)
@@ -53,9 +61,11 @@ def register(queue: str, cancel: Callable[[], None]) -> ResultQueue | None:
 
 
 def end_if_in_background() -> None:
-    """Called when a program waits on a consumer that `claim` has cancelled.
+    """End the calling greenlet, which waits on a consumer that `claim` has cancelled.
 
-    Under gevent and eventlet that is a greenlet that Celery started for the old backend. It would
-    run for ever, so it ends here. Otherwise a thread really waits for an old result."""
+    Under gevent and eventlet, the caller is a background greenlet that Celery started for the old
+    result backend, and it would otherwise run for ever. Without greenlets this does nothing,
+    because the caller is a thread that really waits for an old result.
+    """
     if detect_environment() != "default":
         raise sys.modules["greenlet"].GreenletExit

@@ -15,14 +15,15 @@ from ciphermq._common.patterns import matches_topic
 from ciphermq.protocol.topology import ExchangeType
 
 SHORT_LIVED: Final = "kombu.queues"
-"""The exchange that takes the place of the default one for short-lived queues."""
+"""The exchange through which short-lived queues are reached, in place of the default exchange."""
 
 Destination = tuple[str, str]
-"""An exchange and a routing key. The exchange "" is the default one, whose keys are queues."""
+"""An exchange and a routing key. The exchange "" is the default exchange, whose routing keys are
+queue names."""
 
 
 def without_prefix(signed: Destination, prefix: str) -> Destination | None:
-    """A signed route as Kombu names it; None if it is outside the prefix."""
+    """Return a signed route as Kombu names it, or None if the route lacks `prefix`."""
     exchange, key = signed
     if not (exchange or key).startswith(prefix):
         return None
@@ -33,20 +34,21 @@ def without_prefix(signed: Destination, prefix: str) -> Destination | None:
 
 
 class DeclaredRoutes:
-    """Exchanges, bindings and dead-letter routes."""
+    """The exchanges, bindings and dead-letter routes that one connection has declared."""
 
     def __init__(self) -> None:
         self.exchanges: dict[str, str] = {}
         """The type of each exchange."""
         self.bindings: defaultdict[str, set[Destination]] = defaultdict(set)
-        """The bindings of each queue. They stay after an unbind, as their messages do."""
+        """The bindings of each queue. A binding stays here after an unbind, because its messages
+        may still be in the queue."""
         self.dead_letters: dict[str, tuple[str, str | None]] = {}
         """The dead-letter exchange and key of each queue that has them."""
         self.warned: set[tuple[str, Destination]] = set()
-        """Queues, each with an undeclared route that was logged."""
+        """The pairs of queue and undeclared route for which a warning has been logged."""
 
     def leads(self, route: Destination, queue: str) -> bool:
-        """Whether `route` names `queue`, or matches one of its bindings."""
+        """Return whether `route` names `queue` directly, or matches one of the queue's bindings."""
         exchange, key = route
         if not exchange:
             return key == queue
@@ -59,7 +61,7 @@ class DeclaredRoutes:
         )
 
     def dead_letter_sources(self, queue: str, key: str) -> Iterable[str]:
-        """The queues whose dead letters with the routing key `key` go to `queue`."""
+        """Yield the queues whose dead letters go to `queue` if they have the routing key `key`."""
         for source, (exchange, own_key) in self.dead_letters.items():
             if self.leads((exchange, key if own_key is None else own_key), queue):
                 yield source

@@ -1,4 +1,4 @@
-"""Keeps a Kombu connection's senders from one message to the next, in the client's thread."""
+"""A pool that reuses a Kombu connection's senders. It runs in the client's thread."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from ciphermq.client.sending.sender import Sender
 from ciphermq.kombu.routes import Destination
 
 _MAX_IDLE: Final = 64
-"""Senders that are kept, the most recently used ones. A worker has a destination for each thread
-that waits for results."""
+"""The most idle senders to keep; the most recently used ones stay. A worker needs many, because
+each thread that waits for its results is a separate destination."""
 
 
 class SenderPool:
     """Gives each message a sender that no other message is using.
 
-    Concurrent messages of one sender would share a batch, and so go to the same worker.
+    Messages sent concurrently through one sender would share a batch, and so go to the same worker.
     """
 
     def __init__(self, client: Client, to: tuple[str, ...]) -> None:
@@ -28,7 +28,8 @@ class SenderPool:
     async def send(
         self, destination: Destination, payload: bytes, ttl: float | None, at: datetime | None
     ) -> None:
-        """See `Sender.send`. The destination has the broker's names."""
+        """Send one message like `Sender.send`. `destination` uses the broker's names, with the
+        prefix."""
         if (sender := self._idle.pop(destination, None)) is None:
             exchange, key = destination
             sender = self._client.sender(self._to, exchange=exchange, routing_key=key)

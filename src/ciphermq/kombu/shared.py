@@ -1,13 +1,13 @@
 """The client that a process's Kombu connections share.
 
-Celery opens a Kombu connection for the results of each thread, and leaves it to the garbage
-collector. With a client for each, a web server that starts a thread for each request would use up
-the connections that the broker allows an identity, and would load the identity's keys every time.
-So Kombu connections with the same broker and identity share one client, its thread and its socket.
-The last one to leave closes it.
+Celery opens a Kombu connection for each thread's results, and leaves it to the garbage collector.
+Suppose that each connection had its own client. A web server that starts a thread for each request
+would then use up the connections that the broker allows an identity, and would load the identity's
+keys every time. So Kombu connections with the same broker and identity share one client, with its
+thread and its socket. They are its members, and the last member to leave closes the client.
 
-There is no lock here: one that was made before gevent or eventlet patched `threading` would block
-all greenlets. A client's members change in its own thread only.
+This module uses no lock, because a lock created before gevent or eventlet patched `threading` would
+block all greenlets. Instead, a client's members change only in the client's own thread.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from ciphermq.kombu.connection import ConnectionSettings
 from ciphermq.kombu.keepalive import KeepAlive
 
 _FULL: Final = limits.MAX_CONSUMERS_PER_CONNECTION // 2
-"""Consumers at which a client takes no more members. The rest of the broker's limit is for
-keep-alive consumers, and for those that the members start later."""
+"""The number of consumers at which a client accepts no more members. The other half of the broker's
+limit is left for keep-alive consumers, and for consumers that the members start later."""
 
 
 class Member(Protocol):
-    """A Kombu connection, as its client sees it."""
+    """The interface that a shared client needs from a Kombu connection."""
 
     @property
     def load(self) -> int:
-        """How many consumers it has, or is expected to start."""
+        """How many consumers the member has, or is expected to start."""
 
     async def finish(self) -> None:
-        """Wait for what it is sending, and requeue its unsettled messages."""
+        """Wait for the member's pending sends, and requeue its unsettled messages."""
 
 
 class SharedClient:
@@ -67,20 +67,21 @@ class SharedClient:
             self.loop.stop()
             raise
         self.keep_alive = KeepAlive(self.client)
-        # Celery leaves its pooled connections open, and the broker would take the end of the
-        # process for a crash.
+        # Close the client when the process exits. Celery leaves its pooled connections open, so the
+        # broker would otherwise take the exit for a crash.
         atexit.register(self._at_exit)
         celery_hooks.at_pool_process_exit(self._at_exit)
 
     def join(self, member: Member) -> bool:
-        """Add a member; False if it needs a client of its own."""
+        """Add a member, or return False if this client can't take it and another client
+        is needed."""
         with suppress(UsageError):  # the last member has just left
             return self.loop.run(called(self._join, member))
         return False
 
     def _join(self, member: Member) -> bool:
-        # While the broker is unavailable, a new connection must fail as usual: health checks
-        # rely on that.
+        # While the broker is unavailable, opening a Kombu connection must fail, because health
+        # checks rely on that. So don't let it join a disconnected client.
         if not self._members or not self.client.connected:
             return False
         if sum(each.load for each in self._members) >= _FULL:
@@ -89,7 +90,7 @@ class SharedClient:
         return True
 
     async def leave(self, member: Member) -> bool:
-        """Remove a member. Returns whether it was the last, which ends the client."""
+        """Remove a member, and close the client if it was the last. Return whether it was."""
         try:
             await member.finish()
         finally:
@@ -105,12 +106,12 @@ class SharedClient:
         try:
             await self.client.close()
         finally:
-            # Not at once: the caller's task must end before the loop does.
+            # Stop the loop only after the calling task has ended, so that the task can finish.
             if (task := asyncio.current_task()) is not None:
                 task.add_done_callback(lambda _: self.loop.stop())
 
     def _at_exit(self, **_: object) -> None:
-        with suppress(UsageError):  # it is closed, or this is a forked child
+        with suppress(UsageError):  # the client is already closed, or this is a forked child
             if self.loop.run(self._leave_all()):
                 self.loop.join()
 
@@ -127,7 +128,8 @@ async def _connect(settings: ConnectionSettings, connect_timeout: float) -> Clie
         send_timeout=settings.timeout,
     )
     try:
-        # Messages are sealed for this identity, too, before it receives any.
+        # Messages may be sealed for this identity before it has received any, so its key must be
+        # registered now.
         await client.register_key()
     except BaseException as error:
         await client.close(error)
@@ -136,11 +138,15 @@ async def _connect(settings: ConnectionSettings, connect_timeout: float) -> Clie
 
 
 _clients: dict[Hashable, Future[SharedClient]] = {}
-"""The newest client for each key. Threads that come while it connects wait for that attempt."""
+"""The newest client for each result of `_key_of`. While a client is connecting, other threads wait
+on its future instead of connecting too."""
 
 
 def join(member: Member, settings: ConnectionSettings, connect_timeout: float) -> SharedClient:
-    """The client that `member` uses from now on. Raises what `ciphermq.connect` does."""
+    """Add `member` to a matching client, or connect a new one, and return that client.
+
+    Raises the errors of `ciphermq.connect`.
+    """
     key = _key_of(settings)
     while True:
         ours: Future[SharedClient] = Future()
@@ -155,7 +161,8 @@ def join(member: Member, settings: ConnectionSettings, connect_timeout: float) -
         shared = SharedClient(settings, connect_timeout, member, partial(_forget, key, ours))
     except BaseException as error:
         _forget(key, ours)
-        # An interrupt or a greenlet's timeout concerns this thread only: the others try again.
+        # Waiting threads share an ordinary error. But an interrupt or a greenlet's timeout concerns
+        # only this thread, so cancel the future and let the others try again.
         if isinstance(error, Exception):
             ours.set_exception(error)
         else:
@@ -171,10 +178,10 @@ def _forget(key: Hashable, entry: Future[SharedClient]) -> None:
 
 
 def _key_of(settings: ConnectionSettings) -> Hashable:
-    """All that decides as whom a client connects, and where."""
+    """Return a key of everything that decides where a client connects, and with which identity."""
     variables = (URL_VARIABLE, IDENTITY_VARIABLE, HOME_VARIABLE)
     directory = None
-    with suppress(OSError):  # it was deleted
+    with suppress(OSError):  # the working directory was deleted
         directory = Path.cwd()
     environment = tuple(map(os.environ.get, variables))
     return os.getpid(), directory, environment, settings.url, settings.identity, settings.timeout

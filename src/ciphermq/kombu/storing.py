@@ -19,7 +19,8 @@ from ciphermq.kombu.outbox_producer import AddTask
 StoreTask = Callable[[AddTask], None]
 
 _JOINED: Final = "ciphermq_joined"
-"""The attribute of an ordinary task's request with the transaction of its latest call."""
+"""The name of an attribute on an ordinary task's request. It records the transaction that the
+task's latest call of a `TransactionalTask` has joined."""
 
 _SENDING: Final = ApplicationSide(TABLES)
 
@@ -33,11 +34,13 @@ class TaskTransaction:
     task: Any
     connection: object
     retries: list[AddTask] = field(default_factory=list)
-    """Messages with the task's own id. They are added last, since a retry rolls back the rest."""
+    """Functions that add the task's retries, which are messages with the task's own id. They are
+    called last, because a retry rolls back the rest of the task's work."""
     too_large: list[Callable[[], None]] = field(default_factory=list)
     """Functions that publish the ordinary follow-ups which don't fit the Outbox."""
     returned: bool = False
-    """Whether the task's body has just returned, so that all calls are its successors."""
+    """Whether the task's body has just returned. Every task that is sent then is one of its
+    successors."""
     committed: bool = False
 
     def note_commit(self) -> None:
@@ -45,14 +48,14 @@ class TaskTransaction:
         self.committed = True
 
     def store(self, task_id: str | None) -> StoreTask:
-        """Store a follow-up in this transaction."""
+        """Return the function that stores the follow-up `task_id` in this transaction."""
         if task_id == self.task.request.id:
             return self.retries.append
         return for_caller(self.connection)
 
 
 def transaction_followed_by(name: str, options: Mapping[str, Any]) -> TaskTransaction | None:
-    """The transaction of the running task, if the task `name` is its follow-up."""
+    """Return the running task's transaction if the task `name` is its follow-up, or else None."""
     found: TaskTransaction | None = celery_hooks.transaction.get()
     if found is not None and (found.returned or follow_ups.kind_of(found.task, name, options)):
         return found
@@ -60,16 +63,22 @@ def transaction_followed_by(name: str, options: Mapping[str, Any]) -> TaskTransa
 
 
 def for_caller(connection: object) -> StoreTask:
-    """Store a task in a transaction that its caller commits."""
+    """Return a function that stores a task in the transaction that the caller commits."""
     return lambda add: add(connection)
 
 
 def choose(running: Any, connection: object, name: str, options: Mapping[str, Any]) -> StoreTask:
-    """Store the task `name` as its caller needs it. `running` is the worker's task, or None."""
+    """Return the function that stores the task `name` in the right transaction for its caller.
+
+    Periodic tasks and follow-ups are committed on their own. Calls in a worker or by Celery join an
+    open transaction if there is one. Other calls always use the caller's transaction. `running` is
+    the task that the worker is running, or None.
+    """
     periodic = running is None and (options.get("headers") or {}).get("celery_beat_task")
     if periodic or follow_ups.kind_of(running, name, options):
         return partial(_add_alone, connection)
-    # A worker's main process sends the errbacks of a killed task, and a scheduler has a producer.
+    # Recognise Celery's own calls outside a task. The errbacks that a worker's main process sends
+    # for a killed task have a `root_id`, and a scheduler passes a producer.
     by_celery = options.get("root_id") or (options["producer"] and not options.get("group_id"))
     if running is not None or by_celery:
         return partial(_join_or_add_alone, running, connection)
@@ -78,7 +87,8 @@ def choose(running: Any, connection: object, name: str, options: Mapping[str, An
 
 def _add_alone(connection: object, add: AddTask) -> None:
     if _SENDING.in_transaction(connection):
-        # A mere query may have begun it. Nobody will commit it, and it is not ours to commit.
+        # A transaction is open, perhaps only because of a query. Nobody will commit it, and we must
+        # not. So commit the task on the Outbox's own connection.
         add(None)
         return
     with _SENDING.transaction(connection):

@@ -1,16 +1,18 @@
 """Celery tasks that are sent in the caller's transaction, and have their effect exactly once.
 
-A call adds the task's message to an Outbox, where the transport would have published it. A worker
-runs the task in a transaction that begins with the message's entry in an Inbox. The entry's key is
-the verified sender and the message's id, not the task's id, which a retry keeps.
+Calling such a task adds its message to an Outbox instead of publishing it. A worker runs the task
+in a transaction that first records the message in an Inbox. The Inbox entry's key is the verified
+sender and the message's id. The task's id can't be the key, because a retry keeps that id.
 
-A retry is another message, so an Inbox can't tell that it replaces the first. If it were published
-at once, a crash before the ack would have both run. So the retry is added to the Outbox in a
-transaction that has the first message's entry and nothing of its effect.
+A retry is a new message, so an Inbox can't tell that it replaces the original. If the retry were
+published at once, a crash before the original's ack would make both messages run. So the retry is
+added to the Outbox in a transaction that contains the original's Inbox entry, but none of the
+task's effects.
 
-A duplicate doesn't run, and has no result to pass on. So the next step of a chain and the callbacks
-can't wait until after the commit, when Celery would send them: they are stored in the transaction.
-Only an ordinary task that is too large for the Outbox is published after the commit.
+A duplicate doesn't run, so it has no result to pass on. Celery would send a chain's next step and
+the callbacks after the commit, where a crash would lose them for good. So they are stored in the
+task's transaction. Only an ordinary task that is too large for the Outbox is published after the
+commit.
 """
 
 from __future__ import annotations
@@ -64,25 +66,28 @@ class TransactionalTask(Task):
     `delay` and `apply_async` then add the task to the Outbox, in the open transaction.
 
     A worker runs the task inside a transaction, which the task must neither commit nor roll back.
-    If the task returns, that is committed together with its callbacks and the next step of its
-    chain; if it raises `Ignore`, without them. A duplicate is ignored. A task that fails is rolled
-    back and becomes a dead letter, unless the database was unavailable or reported a conflict: then
-    it is requeued. An eager task runs in a savepoint of its caller's transaction.
+    If the task returns, the transaction is committed together with the task's callbacks and the
+    next step of its chain. If the task raises `Ignore`, the transaction is committed without them.
+    A duplicate is ignored. A task that fails is rolled back and becomes a dead letter, unless the
+    database was unavailable or reported a conflict: then it is requeued. An eager task runs in a
+    savepoint of its caller's transaction.
 
     Sending its `map`, `starmap` or `chunks` raises `UsageError`: use a `group`.
 
     Attributes:
-        database: The present thread's connection: Django's `connection`, a `scoped_session` of
-            SQLAlchemy, or a property that returns a psycopg connection. For a call, the option
-            `database` of `apply_async` can name another.
+        database: The current thread's connection: Django's `connection`, a `scoped_session` of
+            SQLAlchemy, or a property that returns a psycopg connection. A single call can use
+            another connection through the option `database` of `apply_async`.
         outbox: The `PostgresOutbox` for calls and retries.
         inbox: The `PostgresInbox` that the workers share.
-        acks_late: True: a message stays with the broker until its transaction is committed.
-        reject_on_worker_lost: True: the task of a killed process is requeued.
+        acks_late: True, so that a message stays with the broker until its transaction is committed.
+        reject_on_worker_lost: True, so that the task of a killed process is requeued.
         retry_on_worker_lost: False, since a killed process may have committed its task.
-        acks_on_failure_or_timeout: False: a failed task becomes a dead letter.
-        ignore_result: True, since with `rpc://` a call needs the broker to declare a queue.
-        Request: Celery's class for requests. With another, outages count as delivery attempts.
+        acks_on_failure_or_timeout: False, so that a failed task becomes a dead letter.
+        ignore_result: True, because with `rpc://` each call would need the broker, to declare a
+            result queue.
+        Request: Celery's request class. If you replace it, database outages count as delivery
+            attempts.
     """
 
     database: Any = None
@@ -106,7 +111,7 @@ class TransactionalTask(Task):
         Returns:
             The application.
         """
-        if not issubclass(type(app), Proxy):  # `current_app`, for a base class
+        if not issubclass(type(app), Proxy):  # Celery binds a base class to the proxy `current_app`
             celery_hooks.wrap_send_task(app, _send_task)
         if app.finalized:
             _ack_chord_parts_late(app)
@@ -128,10 +133,10 @@ class TransactionalTask(Task):
         Args:
             args: The task's positional arguments.
             kwargs: The task's keyword arguments.
-            task_id: The task's id. None: a new one.
+            task_id: The task's id, or None to generate one.
             producer: Celery's producer, which only a result backend uses here.
             *more: Celery's further positional options.
-            database: The connection that has the transaction. None: that of the class.
+            database: The connection that has the transaction, or None for the class's `database`.
             **options: Celery's options, such as `countdown` and `queue`.
 
         Returns:
@@ -158,7 +163,9 @@ class TransactionalTask(Task):
         transaction = storing.transaction_followed_by(self.name, sent_with)
         if transaction is not None:
             store = transaction.store(task_id)
-            if connection is not transaction.connection:  # its Outbox may be in another database
+            # A follow-up is stored in the running task's transaction. This task's own Outbox may be
+            # in another database, so use the running task's Outbox.
+            if connection is not transaction.connection:
                 outbox = transaction.task._required("outbox")  # noqa: SLF001
         elif database is not None:
             store = storing.for_caller(connection)
@@ -192,7 +199,8 @@ class TransactionalTask(Task):
             call()
             return
         django = import_module("django.db.transaction")
-        # The caller's transaction may be that of the default database, and not of the task's.
+        # The caller's transaction may be on the default database rather than the task's. If so,
+        # wait for the default database's commit.
         using = connection.alias if connection.in_atomic_block else None
         django.on_commit(django.atomic(connection.alias)(call), using)
 
@@ -223,7 +231,8 @@ class TransactionalTask(Task):
         running = self.app.current_worker_task
         if running is not None and running.name in _MAPS:
             raise _map_refused(running.name, self.name)
-        # Celery itself calls an errback that takes the failed request, and commits nothing.
+        # Celery calls some errbacks directly, with the failed request as the first argument, and
+        # commits nothing afterwards. So such a call gets a transaction here.
         failed = args[0] if args and isinstance(args[0], Context) else None
         if failed is None:
             block: Any = nullcontext()
@@ -234,7 +243,8 @@ class TransactionalTask(Task):
             is_own = running is not None and running.request.id == failed.id
             has_ended = is_own and celery_hooks.transaction.get() is None
             if has_ended and _RECEIVING.in_transaction(connection):
-                connection.rollback()  # the failed task has left it open, perhaps by a mere query
+                # The failed task has left a transaction open, perhaps only through a query.
+                connection.rollback()
             block = _RECEIVING.transaction(connection)
         with block:
             return super().__call__(*args, **kwargs)
@@ -244,7 +254,7 @@ class TransactionalTask(Task):
         if request.is_eager:
             return _commit_also_if_ignored(eager.atomic(self.database), body)
         if request.called_directly or celery_hooks.transaction.get() is not None:
-            return body()  # it calls itself, inside its transaction
+            return body()  # a direct or recursive call, which needs no transaction of its own
         transaction = storing.TaskTransaction(self, None)
         token = celery_hooks.transaction.set(transaction)
         try:
@@ -263,7 +273,8 @@ class TransactionalTask(Task):
             result = body()
             transaction.returned = True
             follow_ups.send_successors(self, result)
-            transaction.returned = False  # what Django's `on_commit` calls is not among them
+            # Tasks sent from Django's `on_commit` hooks are not successors.
+            transaction.returned = False
             return result
 
         try:
@@ -274,15 +285,18 @@ class TransactionalTask(Task):
                 with self._once(transaction):
                     pass
             raise
-        # A subclass's `__call__` may have put a copy above the request that Celery reads.
+        # A subclass's `__call__` may have pushed a copy on top of the request that Celery reads. So
+        # clear every request on the stack.
         for request in self.request_stack.stack:
             follow_ups.forget_successors(request)
         return result
 
     @contextmanager
     def _once(self, transaction: storing.TaskTransaction) -> Iterator[None]:
-        """Commit the block with the message's Inbox entry and its retries. Raises `Ignore` if the
-        entry is there."""
+        """Run the block in a transaction with the message's Inbox entry and the task's retries.
+
+        If the Inbox already has the entry, the block is skipped and `Ignore` is raised.
+        """
         connection, inbox = transaction.connection, self._required("inbox")
         origin = (getattr(self.request, "properties", None) or {}).get(celery_hooks.ORIGIN)
         if origin is None:
@@ -294,7 +308,8 @@ class TransactionalTask(Task):
                 transaction.note_commit()
 
         try:
-            # A duplicate's transaction commits too, which makes the entry that it saw durable.
+            # The transaction is committed even for a duplicate. That commit makes sure that the
+            # Inbox entry which it found is durable.
             with _RECEIVING.transaction(connection, note_commit):
                 if is_new := inbox.claim(connection, *decode_origin(origin)):
                     yield
@@ -303,7 +318,8 @@ class TransactionalTask(Task):
         except Exception:
             if not transaction.committed:
                 raise
-            # As a failure, it would call the errbacks of a task whose chain goes on.
+            # Only log the error. If it were raised, Celery would call the errbacks of a task that
+            # is committed and whose chain goes on.
             _log.exception("a task is done, but its `on_commit` hook has failed", task=self.name)
         if not is_new:
             raise Ignore
@@ -316,7 +332,9 @@ class TransactionalTask(Task):
             "worker ends first: pass an id in place of the large value",
             task=self.name,
         )
-        while True:  # after a requeue the task would be a duplicate, which sends nothing
+        # Retry here instead of requeueing. A requeued task would be a duplicate, and would not send
+        # its follow-ups.
+        while True:
             try:
                 return publish()
             except (BatchTooLarge, UsageError):
@@ -327,7 +345,8 @@ class TransactionalTask(Task):
                 time.sleep(TASK_REQUEUE_PAUSE)
 
     def _requeue_if_database_failed(self, error: Exception) -> None:
-        from ciphermq.kombu.outages import RejectForOutage  # it loads Celery's worker
+        # Imported late, because it loads Celery's worker.
+        from ciphermq.kombu.outages import RejectForOutage
 
         conflict = failures.sqlstate(error) in failures.CONFLICTS
         inbox, reason = self.inbox, failures.reason(error)
@@ -352,7 +371,7 @@ def _commit_also_if_ignored(block: Any, body: Callable[[], Any]) -> Any:
     with block:
         try:
             return body()
-        except Ignore as ignored:  # `replace` ends so
+        except Ignore as ignored:  # `Task.replace` ends a task by raising Ignore
             ending = ignored
     raise ending
 
@@ -370,7 +389,10 @@ def _send_task(
     *more: Any,
     **options: Any,
 ) -> Any:
-    """Send any task of an application that has a `TransactionalTask`."""
+    """Wrap `send_task` for an application that has a `TransactionalTask`.
+
+    This refuses to map such a task, and stores the follow-ups of a running one in its transaction.
+    """
     for each in ({"task": name, "kwargs": kwargs}, *follow_ups.linked(options)):
         if each["task"] in _MAPS:
             mapped = signature((each["kwargs"] or {}).get("task"), app=app).task
@@ -383,7 +405,8 @@ def _send_task(
     outbox = transaction.task._required("outbox")  # noqa: SLF001
     store = transaction.store(options.get("task_id"))
     with app.producer_or_acquire(options.pop("producer", None)) as real:
-        # An ordinary task has no Inbox, so it would run again whenever its receipt is late.
+        # Ask for no receipt. An ordinary task has no Inbox, so it would run again whenever a late
+        # receipt made the Outbox resend it.
         producer = OutboxProducer(
             app, real, outbox, store, receipt=False, too_large=transaction.too_large.append
         )
@@ -403,8 +426,11 @@ def _ack_chord_parts_late(sender: Any, **_: object) -> None:
 
 
 def _guard_run(task: Any, **_: object) -> None:
-    """Keep the transaction under a subclass whose `__call__` goes straight to `run`, as the one in
-    Flask's manual does."""
+    """Wrap `run` in the task's transaction if a subclass overrides `__call__`.
+
+    Such a subclass may call `run` directly and so bypass our `__call__`, as the one in Flask's
+    manual does.
+    """
     overridden = type(task).__call__ is not TransactionalTask.__call__
     if overridden and isinstance(task, TransactionalTask) and "_ciphermq_run" not in vars(task):
         guarded = wraps(task.run)(partial(task._execute, task.run))  # noqa: SLF001

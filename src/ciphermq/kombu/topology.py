@@ -1,9 +1,9 @@
 """An application's queues and exchanges at the broker, by the names that Kombu uses.
 
-Kombu's short-lived queues (for results, `celery inspect` and events) must go when their program
-has gone, even if it was killed. So each is a reply queue of this identity, which the broker
-deletes when nobody consumes from it. Its name is made from Kombu's by a hash. Others reach it by
-Kombu's name through an exchange.
+Kombu's short-lived queues (for results, `celery inspect` and events) must disappear when their
+program ends, even if it is killed. So each of them is a reply queue of this identity, which the
+broker deletes when it has no consumer. Its name at the broker contains a hash of Kombu's name.
+Other clients reach the queue by Kombu's name, through the exchange `SHORT_LIVED`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ class QueueCounts(NamedTuple):
 
 
 class KombuTopology:
-    """Declares, finds and deletes. Names are Kombu's unless said otherwise."""
+    """Declares, finds and deletes queues and exchanges. Names are Kombu's unless
+    stated otherwise."""
 
     def __init__(self, client: Client, prefix: str, keep_alive: KeepAlive) -> None:
         self.routes = DeclaredRoutes()
@@ -46,9 +47,10 @@ class KombuTopology:
         self._prefix = prefix
         self._keep_alive = keep_alive
         self._queues: dict[str, str] = {}
-        """The broker's names of queues that are known to exist."""
+        """For each queue that is known to exist, its name at the broker."""
         self._missing_routes: dict[str, tuple[str, dict[str, Any]]] = {}
-        """Queues whose dead-letter route the broker has refused: the broker's name, the route."""
+        """For each queue whose dead-letter route the broker has refused, the queue's name at the
+        broker and the route."""
 
     async def close(self) -> None:
         """Let the broker delete this connection's short-lived queues."""
@@ -61,7 +63,7 @@ class KombuTopology:
         return ids.reply_queue(self._client.name, digest[:24])
 
     async def find(self, queue: str) -> str | None:
-        """The broker's name of a queue; None if there is no such queue."""
+        """Return a queue's name at the broker, or None if there is no such queue."""
         if queue in self._queues:
             return self._queues[queue]
         for name in (self._short_lived(queue), self._prefix + queue):
@@ -77,7 +79,8 @@ class KombuTopology:
         return None
 
     async def counts(self, queue: str) -> QueueCounts | None:
-        """The waiting messages and the consumers of a queue; None if there is no such queue."""
+        """Return a queue's numbers of waiting messages and consumers, or None if it
+        doesn't exist."""
         name = await self.find(queue)
         row = None if name is None else await self._row("queues", name)
         if row is None:
@@ -86,16 +89,17 @@ class KombuTopology:
         return self._counts_in(row)
 
     def _counts_in(self, row: dict[str, Any] | None) -> QueueCounts:
-        if row is None:  # this client may declare the queue, but not see it
+        if row is None:  # the client may be allowed to declare the queue but not to list it
             return QueueCounts()
-        # A keep-alive consumer is none of the application's.
+        # Don't count our keep-alive consumer, which the application knows nothing about.
         own = self._keep_alive.is_consuming(row["name"])
         return QueueCounts(row["messages_ready"], max(0, row["consumers"] - own))
 
     async def declare_queue(
         self, queue: str, arguments: Mapping[str, Any], *, short_lived: bool, exclusive: bool
     ) -> QueueCounts:
-        """Make a queue. An existing one stays as it is, with what operators have set."""
+        """Create a queue. An existing queue keeps its properties, which operators may
+        have changed."""
         name = self._short_lived(queue) if short_lived else self._prefix + queue
         properties = queue_properties(queue, arguments, self._prefix, short_lived=short_lived)
         if "dead_letter_exchange" in properties:
@@ -106,7 +110,7 @@ class KombuTopology:
                 # Drop the messages that a killed program has left in a queue of this name.
                 with suppress(NotFound, PreconditionFailed):
                     await self._client.delete_queue(name, if_unused=True)
-            if name != self._client.name:  # the inbox is there already
+            if name != self._client.name:  # the client's own inbox always exists
                 await self._declare(name, properties)
             if short_lived:
                 await self.declare_exchange(SHORT_LIVED, ExchangeType.DIRECT)
@@ -114,7 +118,7 @@ class KombuTopology:
                 await self._keep_alive.keep(name, self, exclusive=exclusive)
         self._queues[queue] = name
         if short_lived and celery_hooks.is_results(queue):
-            return QueueCounts()  # Celery reads no count
+            return QueueCounts()  # Celery ignores the counts of a result queue
         row = await self._row("queues", name)
         if row is not None:
             route = {key: properties[key] for key in _DEAD_LETTER_ROUTE if key in properties}
@@ -126,8 +130,11 @@ class KombuTopology:
         return self._counts_in(row)
 
     def renew_results(self, queue: str) -> bool:
-        """Keep a queue for results that this connection has declared; False if it needs
-        `declare_queue`. Celery declares it with every call of a task, so any thread may ask."""
+        """Renew a result queue that this connection keeps alive, without asking the broker.
+
+        Return False if the queue needs a full `declare_queue`. Any thread may call this, because
+        Celery declares the result queue on every call of a task.
+        """
         name = self._queues.get(queue) if celery_hooks.is_results(queue) else None
         return name is not None and self._keep_alive.renew(name, self)
 
@@ -137,14 +144,18 @@ class KombuTopology:
         except PreconditionFailed:
             pass
         except AccessRefused:
-            # RabbitMQ lets a queue name a dead-letter exchange that is declared later.
+            # The dead-letter exchange may not exist yet, which RabbitMQ allows and our broker
+            # refuses. So declare the queue without that route, which is added later.
             rest = {key: properties[key] for key in properties.keys() - _DEAD_LETTER_ROUTE}
             if rest == properties:
                 raise
             await self._declare(name, rest)
 
     async def _set_dead_letter_route(self, queue: str) -> None:
-        """Without its route a queue still works, and keeps its dead letters in ``dead.<name>``."""
+        """Try to set a queue's missing dead-letter route, and log a refusal.
+
+        The queue works without the route, and keeps its dead letters in ``dead.<name>``.
+        """
         name, route = self._missing_routes.pop(queue)
         try:
             await self._client.update_queue(name, **route)
@@ -201,7 +212,7 @@ class KombuTopology:
     # --- publishing ---------------------------------------------------------------------------
 
     async def destinations(self, exchange: str, key: str, *, transient: bool) -> list[Destination]:
-        """Where to send what Kombu publishes; the second only if the first leads to no queue."""
+        """Return the destinations to try in order, until one of them leads to a queue."""
         if exchange:
             return [(self._prefix + exchange, key)]
         await self.declare_exchange(SHORT_LIVED, ExchangeType.DIRECT)
@@ -209,12 +220,16 @@ class KombuTopology:
         return [short_lived, plain] if transient else [plain, short_lived]
 
     def broadcasts(self, exchange: str) -> bool:
-        """Whether an exchange may have several listeners, or none."""
+        """Return whether `exchange` is a declared fanout or topic exchange, which may have no
+        queue."""
         return self.routes.exchanges.get(exchange, ExchangeType.DIRECT) != ExchangeType.DIRECT
 
     async def declare_broadcast(self, exchange: str) -> bool:
-        """Declare the exchange of one of Celery's `Broadcast` queues, which otherwise only a worker
-        does. Returns whether it did."""
+        """Declare `exchange` if it belongs to one of Celery's `Broadcast` queues, and return
+        whether so.
+
+        Celery itself declares such an exchange only in workers, so a producer may find it missing.
+        """
         if exchange in self.routes.exchanges:
             return False
         kind = celery_hooks.broadcast_type(exchange)
@@ -223,7 +238,7 @@ class KombuTopology:
         return kind is not None
 
     async def needs_queue(self, exchange: str) -> bool:
-        """Whether it is an error that no queue took a message sent through `exchange`."""
+        """Return whether it is an error if no queue takes a message sent through `exchange`."""
         if not exchange or exchange in self.routes.exchanges:
             return not self.broadcasts(exchange)
         row = await self._row("exchanges", self._prefix + exchange)

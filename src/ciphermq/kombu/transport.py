@@ -1,9 +1,8 @@
 """Kombu's transport and channel: AMQP's operations on an application's queues at the broker.
 
-The client of CipherMQ has a thread of its own, which keeps the connection: it reconnects by
-itself, and Kombu notices only that nothing comes meanwhile. Messages wait in their consumers until
-the application drains them. An event loop such as that of a Celery worker watches a `Wakeup`, so
-waiting costs nothing.
+The CipherMQ client runs in its own thread and reconnects by itself. During an outage, Kombu only
+sees that no messages arrive. Messages wait in their consumers until the application drains them. An
+event loop, such as a Celery worker's, watches a `Wakeup` instead of polling.
 """
 
 from __future__ import annotations
@@ -95,7 +94,7 @@ class Channel(virtual.Channel):
 
     QoS = UnackedMessages
     body_encoding = None
-    """A body travels as it is."""
+    """Bodies are sent as they are, without Kombu's base64 encoding."""
     supports_fanout = True
     connection: Transport
 
@@ -135,7 +134,7 @@ class Channel(virtual.Channel):
     def queue_declare(
         self, queue: str | None = None, passive: bool = False, **options: Any
     ) -> queue_declare_ok_t:
-        """Make a queue, or with `passive` only look whether it is there."""
+        """Create a queue, or with `passive` only check that it exists."""
         link, topology = self.connection.link, self.connection.topology
         queue = queue or f"amq.gen-{uuid()}"
         exclusive = bool(options.get("exclusive"))
@@ -209,7 +208,7 @@ class Channel(virtual.Channel):
     def basic_qos(
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
     ) -> None:
-        """Allow `prefetch_count` unacked messages, from all queues together; 0: any number."""
+        """Allow `prefetch_count` unacked messages from all queues together. 0 means no limit."""
         self.qos.prefetch_count = prefetch_count
         self.connection.link.call(self._prefetch.set_limit, prefetch_count)
         self.connection.link.wakeup.set()  # a message may have waited for a higher limit
@@ -236,7 +235,8 @@ class Channel(virtual.Channel):
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Cancel a consumer. Its unacked messages can still be settled."""
-        if consumer_tag not in self._consumers:  # a green pool cancels after it has closed
+        # A gevent or eventlet pool cancels after it has closed the channel.
+        if consumer_tag not in self._consumers:
             return
         self._consumers.remove(consumer_tag)
         for consumer in list(self.connection.consumers):
@@ -245,7 +245,7 @@ class Channel(virtual.Channel):
                 self.connection.link.cancel(consumer.source)
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> virtual.Message | None:
-        """The oldest message of a queue; None if none waits."""
+        """Return the oldest message of a queue, or None if the queue is empty."""
         link = self.connection.link
         accepted = self._do(link.fetch(queue))
         if accepted is None:
@@ -261,7 +261,7 @@ class Channel(virtual.Channel):
         *,
         no_ack: bool,
     ) -> virtual.Message:
-        """The message as Kombu knows it."""
+        """Convert an accepted message to a Kombu message, and track it until it is settled."""
         message = accepted.message
         raw = {**accepted.head, "body": decode_body(message)}
         tag = next(self._tags)
@@ -272,7 +272,8 @@ class Channel(virtual.Channel):
             "consumer_tag": consumer_tag,
             "redelivered": message.redelivered,
         }
-        # Never the sender's own: it could mark another sender's task as done.
+        # Discard an origin that the sender has set. A forged origin could mark another sender's
+        # task as done in the Inbox.
         properties.pop(celery_hooks.ORIGIN, None)
         if celery_hooks.has_transactional_tasks():
             properties[celery_hooks.ORIGIN] = encode_origin(message)
@@ -283,7 +284,7 @@ class Channel(virtual.Channel):
         return self.Message(raw, channel=self)
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
-        """Ack a message, with `multiple` all that were delivered before it, too."""
+        """Ack a message. With `multiple`, also ack all messages that were delivered before it."""
         if multiple:
             self.qos.ack_until(delivery_tag)
         else:
@@ -317,13 +318,17 @@ class ChannelConsumer(NamedTuple):
     result_queue: results.ResultQueue | None
 
     def deliver_next(self) -> bool:
-        """Deliver a message, if one has come and the application may have more. Raises why none
-        will come."""
+        """Deliver one waiting message if the prefetch limit allows, and return whether one was.
+
+        If the consumer has failed, its error is raised.
+        """
         if self.source.failure is not None:
             raise self.source.failure
         transport = self.channel.connection
         if self.source.cancelled:
-            if self in transport.consumers:  # by a later thread, not by the application
+            # The application has not cancelled this consumer, so a later thread did, in
+            # `results.claim`. Someone still waits here, so consume again.
+            if self in transport.consumers:
                 results.end_if_in_background()
                 transport.consumers.remove(self)
                 self.channel.basic_consume(self.queue, self.no_ack, self.callback, self.tag)
@@ -334,7 +339,7 @@ class ChannelConsumer(NamedTuple):
             accepted = self.source.ready.popleft()
         except IndexError:
             return False
-        # The other consumers are next.
+        # Move this consumer to the end of the list, so that the queues take turns.
         transport.consumers.remove(self)
         transport.consumers.append(self)
         settle = partial(transport.link.call, self.source.settle, accepted.message)
@@ -355,7 +360,8 @@ class Transport(virtual.Transport):
     recoverable_connection_errors = (
         *(ConnectionError, ConnectFailed, TlsFailed, ConnectionLost, Unavailable, NotFound),
     )
-    """After these, Kombu publishes again. After a `WaitTimeout` the message may be stored."""
+    """The errors after which Kombu publishes again. `WaitTimeout` is not among them, because the
+    broker may have stored the message."""
     recoverable_channel_errors = ()
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"}), heartbeats=False
@@ -370,17 +376,18 @@ class Transport(virtual.Transport):
         celery_hooks.install(self.driver_type)
 
     def driver_version(self) -> str:
-        """The version of CipherMQ."""
+        """Return the version of CipherMQ."""
         return __version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        """The URL; there is no password in it."""
+        """Return the URL unchanged, because it has no password to mask."""
         return uri
 
     # --- the connection -----------------------------------------------------------------------
 
     def establish_connection(self) -> Transport:
-        """Connect. A worker process does it after its fork, as Kombu's connections do."""
+        """Connect to the broker. Kombu calls this lazily, so a worker process connects after its
+        fork."""
         kombu = self.client
         check_one_url(kombu.alt)
         settings = read_settings(kombu.hostname or "cmq://", kombu.transport_options)
@@ -398,8 +405,11 @@ class Transport(virtual.Transport):
             self.link.close()
 
     def _collect(self, connection: Transport | None) -> None:
-        """Drop the connection without waiting: after an error, or in a forked child, which leaves
-        it to its parent."""
+        """Drop the connection without waiting.
+
+        Kombu calls this after an error, and in a forked child. A child leaves the connection open
+        for its parent.
+        """
         self.channels.clear()
         self._avail_channels.clear()
         self.consumers.clear()
@@ -407,7 +417,7 @@ class Transport(virtual.Transport):
             self.link.close_soon()
 
     def verify_connection(self, connection: Transport) -> bool:
-        """Whether the connection can be used, perhaps after a wait for the broker."""
+        """Return whether the connection is usable. It still is while the client reconnects."""
         return self.link.usable
 
     # --- events -------------------------------------------------------------------------------

@@ -8,15 +8,18 @@ from contextlib import suppress
 
 
 class Wakeup:
-    """An event. It takes file descriptors only if an event loop such as Celery's asks for one: a
-    web server may have a connection for each request."""
+    """An event like `threading.Event` that an event loop can also watch.
+
+    Its sockets are created only when an event loop such as Celery's asks for a descriptor, because
+    a web server may have a connection for each request.
+    """
 
     def __init__(self) -> None:
         self._event = threading.Event()
         self._sockets: tuple[socket.socket, ...] = ()
 
     def fileno(self) -> int:
-        """A descriptor that is readable after `set`."""
+        """Return a descriptor that becomes readable after `set`."""
         if not self._sockets:
             reader, writer = socket.socketpair()
             reader.setblocking(False)
@@ -26,18 +29,19 @@ class Wakeup:
         return self._sockets[0].fileno()
 
     def set(self) -> None:
-        """End the present or next `wait`. Any thread may call it."""
+        """Wake the current or the next `wait`. Any thread may call this."""
         self._event.set()
         if self._sockets:
-            with suppress(OSError):  # it is full, so it is readable, or it is closed
+            with suppress(OSError):  # the socket is closed, or is full and so already readable
                 self._sockets[1].send(b"\0")
 
     def wait(self, timeout: float | None) -> bool:
-        """Wait for `set`, at most `timeout` seconds; return whether it was called."""
+        """Wait up to `timeout` seconds for `set`, clear the event, and return whether it
+        was set."""
         was_set = self._event.wait(timeout)
         self._event.clear()
         if self._sockets:
-            with suppress(OSError):  # it is empty, or closed
+            with suppress(OSError):  # the socket is empty or closed
                 self._sockets[0].recv(4096)
         return was_set
 
