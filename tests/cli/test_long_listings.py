@@ -89,3 +89,16 @@ def test_an_id_stays_on_one_line_at_80_columns(
     row[at] = value
     print_table([f"column {number}" for number in range(columns)], [row])
     assert any(value in line[:80] for line in capsys.readouterr().out.splitlines())
+
+
+@pytest.mark.parametrize("width", [40, 60, 80, 100, 120])
+def test_a_table_cuts_no_word_in_two(
+    capsys: Capture, monkeypatch: pytest.MonkeyPatch, width: int
+) -> None:
+    monkeypatch.setenv("COLUMNS", str(width))
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    columns = ["client", "peer", "batches held", "publishes unconfirmed", "since", "note"]
+    row = ["admin", "127.0.0.1:35046", "0", "12", "2026-12-31T09:30:48.758Z", "a few more words"]
+    print_table(columns, [row])
+    out = capsys.readouterr().out
+    assert [word for word in " ".join(columns + row).split() if word not in out] == []

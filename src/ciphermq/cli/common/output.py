@@ -6,19 +6,13 @@ Names come from other clients, so control characters are escaped before they rea
 from __future__ import annotations
 
 import json
-import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any
 
 from ciphermq._common.escaping import printable as printable  # noqa: PLC0414 - commands take it from here
-
-_ID: Final = re.compile(r"[0-9a-f][0-9a-f:-]{15,}", re.IGNORECASE)
-"""A UUID, a serial number or a fingerprint: what users copy into the next command."""
-_NARROWEST: Final = 4
-"""The fewest characters of a wrapped column that can still be read."""
 
 
 def print_json(value: Any) -> None:
@@ -51,10 +45,10 @@ def _plain(value: Any) -> Any:
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table, with numbers aligned to the right. Without rows only the header is printed.
 
-    The first column, which names a row, is not wrapped. If a table with ids is too wide for the
-    terminal, each row is printed as fields.
+    On a narrow terminal, cells are wrapped between words, except in the first column, which names
+    a row. Users copy ids, addresses and times, so if the table fits only with a word cut in two,
+    each row is printed as fields instead.
     """
-    from rich.cells import cell_len
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -62,24 +56,53 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
     body = [[_cell(value) for value in row] for row in rows]
     # A pipe has no width at which to wrap lines.
     console = Console(width=None if sys.stdout.isatty() else 10_000, highlight=False)
-    widths = [max(map(cell_len, cells)) for cells in zip(columns, *body, strict=False)]
-    gaps = 2 * (len(columns) - 1)
-    if body and sum(widths) + gaps > console.width:
-        has_ids = any(_ID.fullmatch(cell) for row in body for cell in row)
-        if has_ids or widths[0] + _NARROWEST * (len(columns) - 1) + gaps > console.width:
-            for row in body:
-                print_fields(dict(zip(columns, row, strict=False)))
-                print()
-            return
+    widths = _column_widths([columns, *body], console.width)
+    if body and widths is None:
+        for row in body:
+            print_fields(dict(zip(columns, row, strict=False)))
+            print()
+        return
+
+    def wrapped(cells: Sequence[str]) -> Iterable[str]:
+        return map(_wrapped, cells, widths) if widths else cells
+
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for index, column in enumerate(columns):
+    for index, column in enumerate(wrapped(columns)):
         numeric = bool(body) and all(_is_number(row[index]) for row in body)
         table.add_column(
             column, justify="right" if numeric else "left", overflow="fold", no_wrap=not index
         )
     for row in body:
-        table.add_row(*(Text(cell) for cell in row))
+        table.add_row(*map(Text, wrapped(row)))
     console.print(table)
+
+
+def _column_widths(rows: Sequence[Sequence[str]], available: int) -> list[int] | None:
+    """Return the columns' widths in a table of `available` characters, or None if there are no
+    widths that keep each word, and each cell of the first column, on one line."""
+    from rich.cells import cell_len
+
+    columns = list(zip(*rows, strict=False))
+    widths = []
+    for index, cells in enumerate(columns):
+        unbroken = [word for cell in cells for word in cell.split()] if index else cells
+        widths.append(max(map(cell_len, unbroken), default=0))
+    spare = available - sum(widths) - 2 * (len(columns) - 1)
+    if spare < 0:
+        return None
+    for index, cells in enumerate(columns):
+        extra = min(max(map(cell_len, cells)) - widths[index], spare)
+        widths[index] += extra
+        spare -= extra
+    return widths
+
+
+def _wrapped(cell: str, width: int) -> str:
+    if len(cell) <= width:
+        return cell
+    import textwrap
+
+    return textwrap.fill(cell, max(width, 1), break_on_hyphens=False)
 
 
 def print_note(note: str) -> None:
