@@ -6,11 +6,12 @@
     server.crt  server.key
     clients/NAME/client.crt  clients/NAME/client.key
 
-All keys are ECDSA P-384. A client's certificate has its id as CN and no extended key usage. The
-server's has one, for servers, so that an attacker who stole its key could not use it as a client.
+All keys are ECDSA P-384. A client's certificate has the client's id as its CN, and no extended key
+usage. The server's certificate is restricted to server authentication, so that an attacker who
+steals its key can't use it to connect as a client.
 
 There is no CRL, no register of issued certificates, and no intermediate CA. Deployments without 1.x
-use `ciphermq init`, which makes these.
+clients should use `ciphermq init`, which provides these.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ CLIENTS: Final = "clients"
 
 
 def make(directory: Path, clients: Sequence[str], *, hosts: Sequence[str], now_ms: int) -> None:
-    """Make `directory` with a CA, a server at `hosts`, and these clients, completely or not at all.
+    """Create `directory` with a CA and certificates for a server at `hosts` and for `clients`.
+
+    The directory appears complete or not at all.
 
     Raises `AuthorityError` when `directory` is not empty, `UsageError` for an invalid or repeated
     client name.
@@ -39,7 +42,7 @@ def make(directory: Path, clients: Sequence[str], *, hosts: Sequence[str], now_m
     for name in clients:
         names.check_issuable(name)
     if len({name.casefold() for name in clients}) != len(clients):
-        # Some file systems treat them as one directory.
+        # On a case-insensitive file system, two such clients would share one directory.
         raise UsageError("a client is named twice (upper and lower case are not told apart here)")
     try:
         with disk.new_directory(directory) as made:

@@ -6,12 +6,13 @@ There are three generations, identified by their content::
     1.4     ``bindings``, ``logging``
     1.5     a section ``sender``
 
-All are read unchanged. Relative paths are relative to the file's directory, in which 1.x had to be
-started. An unknown key is ignored, as in 1.x, with a warning. An invalid value is an error that
-names the file, the key, the value and the allowed values.
+Files of all generations are read without conversion. Relative paths are relative to the file's
+directory, because 1.x had to be started there. An unknown key is ignored, as in 1.x, but with a
+warning. An invalid value is an error that names the file, the key, the value and the allowed
+values.
 
-The section ``one_x`` is our addition, which 1.x ignores: it sets the dialect of the peers where the
-file's generation does not.
+The section ``one_x`` is our addition, and 1.x ignores it. It sets the peers' dialect when that
+can't be inferred from the file's generation.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ _NAME: Final = f"one word of at most {limits.MAX_NAME} characters"
 
 
 class _Part(BaseModel):
-    """A section; `ClientFile.unknown` reports its unknown keys."""
+    """The base of a file's sections. Unknown keys are ignored here; `load_client_file` reports
+    them."""
 
     model_config = ConfigDict(
         extra="ignore", frozen=True, validate_default=False, allow_inf_nan=False
@@ -94,7 +96,7 @@ class LoggingPart(LoggingSection):
 
 
 class V1Part(_Part):
-    """``one_x``, which 1.x lacks: the peers' dialect."""
+    """``one_x``: the dialect of the peers. 1.x itself has no such section."""
 
     dialect: Literal["ciphermq-1.4", "ciphermq-1.5"] | None = Field(
         default=None, description="ciphermq-1.4 or ciphermq-1.5"
@@ -125,7 +127,7 @@ class MessagePart(_Part):
     )
 
     def render(self, **values: str) -> str:
-        """Return the text with these values and the extra fields in place of their names."""
+        """Return the template with its placeholders replaced by `values` and the extra fields."""
         text = self.content_template
         for name, value in {**values, **self.extra_fields}.items():
             text = text.replace(f"{{{name}}}", value)
@@ -150,11 +152,11 @@ class SenderPart(_Part):
 
 
 _DEFAULT_PACE: Final[Mapping[Generation, SenderPart]] = {
-    # Ten in one `publish_batch`, and the next ones a tenth of a second later.
+    # 1.4.0 sends ten messages in one `publish_batch`, and then pauses for a tenth of a second.
     Generation.V1_4_0: SenderPart(
         num_messages=10, max_inflight=10, ack_timeout_secs=10.0, batch_delay_ms=100.0
     ),
-    # One at a time.
+    # 1.4 sends one message at a time.
     Generation.V1_4: SenderPart(max_inflight=1),
     Generation.V1_5: SenderPart(),
 }
@@ -207,12 +209,13 @@ class SenderFile(ClientFile):
 
     @property
     def pace(self) -> SenderPart:
-        """The section ``sender``, or the values of versions without it."""
+        """The section ``sender``, or the behaviour of the file's generation if it has no such
+        section."""
         return _DEFAULT_PACE[self.generation] if self.sender is None else self.sender
 
     @property
     def declared(self) -> tuple[BindingPart, ...]:
-        """The bindings to declare: ``bindings``, or the only one of 1.4.0."""
+        """The bindings to declare: the list ``bindings``, or the single binding of a 1.4.0 file."""
         if self.bindings or self.queue_name is None or self.routing_key is None:
             return self.bindings
         one = {"queue_name": self.queue_name, "routing_key": self.routing_key}
@@ -221,8 +224,8 @@ class SenderFile(ClientFile):
     def key_for(self, receiver: str) -> str:
         """Return the routing key for `receiver`.
 
-        That is the key of the queue ``RECEIVER_queue`` if it is bound, else the one of 1.4.0, else
-        ``RECEIVER_key``.
+        This is the key that binds the queue ``RECEIVER_queue``, if `bindings` has that queue.
+        Otherwise it is the `routing_key` of a 1.4.0 file, or else ``RECEIVER_key``.
         """
         queue = f"{receiver}_queue"
         keys = {each.queue_name: each.routing_key for each in self.bindings}
@@ -230,7 +233,7 @@ class SenderFile(ClientFile):
 
 
 def load_client_file(path: Path, kind: type[FileT]) -> tuple[FileT, list[str]]:
-    """Read a file of this `kind`, with absolute paths, and a warning for each unknown key.
+    """Return the parsed file with its paths made absolute, and a warning for each unknown key.
 
     Raises `ConfigError` if the file is invalid.
     """
@@ -266,7 +269,8 @@ def _parse(path: Path) -> dict[str, Any]:
 def _with_absolute_paths(file: FileT, base: Path) -> FileT:
     changed: dict[str, Any] = {"tls": _absolute(file.tls, base)}
     if file.logging is not None:
-        ours = {"directory": None, "console": False}  # whatever the file says
+        # These two are not settings of a client's file.
+        ours = {"directory": None, "console": False}
         changed["logging"] = _absolute(file.logging, base).model_copy(update=ours)
     return file.model_copy(update=changed)
 
@@ -302,7 +306,7 @@ def _describe(fault: ErrorDetails, kind: type[ClientFile]) -> str:
 
 
 def _allowed(location: tuple[int | str, ...], kind: type[BaseModel]) -> str:
-    """Return what is allowed for the innermost known key of `location`."""
+    """Return the description of the allowed values for the innermost known key of `location`."""
     model: type[BaseModel] | None = kind
     allowed = ""
     for part in location:
@@ -314,7 +318,7 @@ def _allowed(location: tuple[int | str, ...], kind: type[BaseModel]) -> str:
 
 
 def _model_in(model: type[BaseModel], name: str) -> type[BaseModel] | None:
-    """Return the section in a field, or in a field's list."""
+    """Return the section class that the field `name` holds, alone or in a list, or else None."""
     annotation = model.model_fields[name].annotation
     kinds = (annotation, *get_args(annotation))
     return next(

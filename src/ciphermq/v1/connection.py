@@ -1,8 +1,9 @@
 """A server's connection to a 1.x client: a `V1ServerMachine` on a `TlsConnection`.
 
-It corresponds to `FrameConnection`, but the 1.x protocol has no heartbeat and no CLOSE, and can't
-ask a client to reconnect. So a silent peer may stay (the kernel detects dead ones), and a
-connection whose keys have encrypted enough is ended: 1.x clients connect again.
+This is the counterpart of `FrameConnection`. But the 1.x protocol has no heartbeat and no CLOSE,
+and can't ask a client to reconnect. So a silent peer is not disconnected; the kernel detects dead
+peers. A connection that reaches the usage limit of its TLS keys is simply closed, and 1.x clients
+then reconnect.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class V1Connection(MessageConnection):
     """A server's connection to a 1.x client. Only the event loop's thread may use it."""
 
     def __init__(self, tls: TlsConnection) -> None:
-        """`tls` must have finished its handshake."""
+        """Take over the connection `tls`, which must have finished its handshake."""
         self._machine = V1ServerMachine(tls.buffers.scratch)
         super().__init__(tls, self._machine, replace(tls.options, heartbeat=math.inf))
         self.tls_version = tls.tls_version
@@ -36,8 +37,10 @@ class V1Connection(MessageConnection):
     def attach(
         self, on_command: OnCommand, on_lost: OnLost, on_writable: Callable[[], None]
     ) -> None:
-        """Set the callbacks for commands, for the end, and for `writable` becoming True. `on_lost`
-        is called once: with the reason, or with None when the client just disconnected."""
+        """Set the callbacks for a command, for the connection's end, and for becoming writable.
+
+        `on_lost` is called once, with the reason, or with None if the client simply disconnected.
+        """
         self._on_command, self._on_lost, self._on_writable = on_command, on_lost, on_writable
 
     # --- sending ----------------------------------------------------------------------------
@@ -48,7 +51,7 @@ class V1Connection(MessageConnection):
         return not (self._lost or self._closed)
 
     def send(self, reply: Reply) -> None:
-        """Write `reply` together with all others of this iteration of the loop; never blocks.
+        """Queue `reply`, to be written with the other replies of this loop iteration. Never blocks.
 
         Does nothing once this side has closed or the connection is lost. Raises
         `LocalProtocolError` for a reply that does not fit into a line.
@@ -60,7 +63,10 @@ class V1Connection(MessageConnection):
     # --- the end ----------------------------------------------------------------------------
 
     def close(self, reason: str = "", code: str = "") -> None:
-        """End once all replies are written; 1.x has no way to send the reason. Idempotent."""
+        """Close the connection once all replies are written. Idempotent.
+
+        `reason` and `code` are ignored, because the 1.x protocol can't send them.
+        """
         del reason, code
         if self.open:
             self._flush()
@@ -75,7 +81,7 @@ class V1Connection(MessageConnection):
         self._tls.close()
 
     def _key_limit_reached(self, records: int) -> None:
-        """End: 1.x has no way to ask for a replacement."""
+        """Close the connection, because the 1.x protocol can't ask the client to replace it."""
         del records
         if self.open:
             self.fail(
@@ -85,7 +91,7 @@ class V1Connection(MessageConnection):
     # --- receiving --------------------------------------------------------------------------
 
     def received(self) -> None:
-        """All received bytes are processed."""
+        """Handle the commands in the bytes that have just been received."""
         machine = self._machine
         commands = machine.events()
         self._keepalive.received_data(
@@ -99,13 +105,14 @@ class V1Connection(MessageConnection):
             self.fail(machine.fault)
         if self._tls.records >= self.options.tls_records:
             self._key_limit_reached(self._tls.records)
-        if self._tls.ended:  # the client reads no more replies
+        if self._tls.ended:  # the client has closed its side, and reads no more replies
             self.close()
         if self.behind:
             self._read(paused=self._paused, stopped=True)
 
     def _end_reason(self, error: BaseException | None) -> CipherMQError | None:
-        """Why the connection ended; a 1.x client just disconnects."""
+        """Return why the connection ended, or None for a plain disconnect, which is normal
+        in 1.x."""
         if self._reason is not None:
             return self._reason
         if isinstance(error, CipherMQError):

@@ -1,16 +1,16 @@
 """X25519 keys of CipherMQ 1.x, and session keys sealed to them.
 
-Two versions seal a session key differently, and can't read each other. E and R are the ephemeral
-and the receiver's public key, e is the ephemeral private key::
+Versions 1.4 and 1.5 seal a session key differently, and can't read each other's messages. Below, E
+is the ephemeral public key, e the ephemeral private key, and R the receiver's public key::
 
     ciphermq-1.4    E ‖ XSalsa20-Poly1305 under HSalsa20(X25519(e, R), 0),
                     nonce = BLAKE2b-192(E ‖ R)                  libsodium's crypto_box_seal
     ciphermq-1.5    E ‖ XSalsa20-Poly1305 under X25519(e, R) itself,
                     nonce = the first 24 bytes of BLAKE2b-512(E ‖ R)
 
-1.5 omits the HSalsa20 that turns the shared point into a key; both have the HSalsa20 inside
-XSalsa20, which processes the nonce. The box is as in NaCl: the 16 bytes of Poly1305, then the
-ciphertext. Neither version authenticates the sender.
+1.5 omits the HSalsa20 step that turns the shared point into a key. Both versions have the HSalsa20
+step inside XSalsa20, which processes the nonce. The box is laid out as in NaCl: the 16-byte
+Poly1305 tag, then the ciphertext. Neither version authenticates the sender.
 
 A key file contains the base64 of the 32 bytes: ``receiver_private.key``, ``receiver_public.key``.
 """
@@ -67,7 +67,8 @@ class V1Key:
     def load(cls, path: Path) -> V1Key:
         """Read a key file. Raises `IdentityError` if it is missing or invalid.
 
-        1.x left the file's mode to the umask, so an open mode causes a warning and no error.
+        1.x left the file's mode to the umask. So a file that others can access only causes a
+        warning.
         """
         key = cls(_read(path, "private key"))
         mode = stat.S_IMODE(path.stat().st_mode)
@@ -80,8 +81,11 @@ class V1Key:
 
     @classmethod
     def create(cls, directory: Path) -> V1Key:
-        """Make a pair of key files in `directory`, with the names of 1.x. Makes the directory if
-        missing. Raises `IdentityError` if the files exist: messages sealed to them need them."""
+        """Create a key pair and write it to `directory`, with the file names of 1.x.
+
+        The directory is created if it is missing. Raises `IdentityError` if the files exist,
+        because replacing the key would make the messages sealed to it unreadable.
+        """
         key = cls(secrets.token_bytes(KEY_SIZE))
         disk.make_private_directory(directory)
         for name, data, mode in (
@@ -121,8 +125,11 @@ class V1Key:
         return bindings.crypto_secretbox_open(box, _nonce(ephemeral, self.public_key), shared)
 
     def _why_not(self, how: SessionSeal, sealed: bytes) -> str:
-        """Say whether the other version sealed it. The result is only reported: a sender must not
-        be able to choose how its message is read."""
+        """Explain a failure to unseal, and say so if the other version's method would have worked.
+
+        A key that opens that way is never used, because a sender must not be able to choose how its
+        message is read.
+        """
         other = SessionSeal.V1_5 if how is SessionSeal.V1_4 else SessionSeal.V1_4
         try:
             self._unseal(other, sealed)
@@ -140,13 +147,17 @@ def seal(how: SessionSeal, public_key: bytes, session_key: bytes) -> bytes:
             return bindings.crypto_box_seal(session_key, public_key)
         return seal_as_1_5(public_key, session_key, secrets.token_bytes(KEY_SIZE))
     except (CryptoError, ValueError) as error:
-        # With a public key of low order, anyone could compute the shared secret.
+        # libsodium refuses a public key of low order, with which anyone could compute the shared
+        # secret.
         raise KeyRecordMalformed("nothing can be sealed to this X25519 key") from error
 
 
 def seal_as_1_5(public_key: bytes, session_key: bytes, ephemeral_private: bytes) -> bytes:
-    """Seal a session key as 1.5 does, with a given ephemeral key, for test vectors. Not for other
-    callers: a repeated ephemeral key repeats key and nonce."""
+    """Seal a session key as 1.5 does, with the given ephemeral key.
+
+    Only `seal` and the test vectors may call this: reusing an ephemeral key reuses both key and
+    nonce.
+    """
     ephemeral = bindings.crypto_scalarmult_base(ephemeral_private)
     shared = bindings.crypto_scalarmult(ephemeral_private, public_key)
     return ephemeral + bindings.crypto_secretbox(session_key, _nonce(ephemeral, public_key), shared)
@@ -183,8 +194,10 @@ def write_public_key(public_key: bytes) -> str:
 
 
 def fingerprint(public_key: bytes) -> str:
-    """The fingerprint for people to compare, as ``base64 -d receiver_public.key | sha256sum`` shows
-    it."""
+    """Return the fingerprint that people compare.
+
+    It equals the output of ``base64 -d receiver_public.key | sha256sum``.
+    """
     return hashlib.sha256(public_key).hexdigest()
 
 

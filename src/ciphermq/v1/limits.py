@@ -7,11 +7,12 @@ from typing import Final
 from ciphermq._common.limits import KIB, MIB
 
 MAX_V1_MESSAGE: Final = 1 * MIB
-"""One 1.x message as JSON, so three quarters of that as text. It fits where a batch does."""
+"""Size of one 1.x message as JSON, which fits wherever a batch does. Because of base64, its text
+can have about three quarters of this size."""
 
 MAX_V1_TEXT: Final = 764 * KIB
-"""A line that `ciphermq sender` sends. In base64, with its id and its sealed key, it stays below
-`MAX_V1_MESSAGE`."""
+"""Size of a line that `ciphermq sender` sends. In base64, with its id and its sealed key, the line
+stays below `MAX_V1_MESSAGE`."""
 
 MAX_V1_BATCH: Final = 20_000
 """Messages in one ``publish_batch``: the largest batch in the published measurements of 1.x."""

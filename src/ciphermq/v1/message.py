@@ -1,6 +1,7 @@
-"""A message of CipherMQ 1.x: the envelope kind ``ciphermq-1``, without any cryptography.
+"""Parses and builds messages of CipherMQ 1.x (envelope kind ``ciphermq-1``), without cryptography.
 
-The envelope is the JSON text that the sender published, byte for byte, with unknown members::
+The envelope is the JSON text that the sender published, byte for byte, including any unknown
+members::
 
     {"message_id": "sender_1-1a2b3c4d-receiver_1",
      "receiver_client_id": "receiver_1",
@@ -11,12 +12,14 @@ The envelope is the JSON text that the sender published, byte for byte, with unk
      "sent_time": ...,              and whatever else a client adds
     }
 
-It begins with ``{``, and a sealed batch with ``CMQ2``, so the first byte identifies the kind.
+A 1.x message begins with ``{`` and a sealed batch with ``CMQ2``, so the first byte identifies the
+kind.
 
-Nothing in it is signed or bound: anyone who can publish can write any id, receiver and time. The
-checks here only keep one client's text from harming another. The message is one line, so it can't
-pass for several; its id is one word, so it can be in the middle of a line; no member is repeated,
-so all readers read the same.
+Nothing in the message is signed or authenticated, so anyone who can publish can write any id,
+receiver and time. The checks here only keep one client's text from harming another client. The
+message must be one line, so that it can't pass for several messages. Its id must be one word, so
+that it can stand in the middle of a protocol line. No member may be repeated, so that all JSON
+parsers read the same values.
 """
 
 from __future__ import annotations
@@ -52,8 +55,8 @@ class Dialect(msgspec.Struct, frozen=True):
     seal: SessionSeal
     cipher: PayloadCipher = PayloadCipher.CHACHA20_POLY1305
     separate_tag: bool = False
-    """Whether sealed messages have their tag in a member of its own (1.4.0). Received ones show
-    it."""
+    """Whether the messages that we seal put their tag in a separate member, as 1.4.0 does. Received
+    messages are accepted in either form."""
 
 
 class V1Message(msgspec.Struct, frozen=True):
@@ -68,15 +71,15 @@ class V1Message(msgspec.Struct, frozen=True):
     tag: str | None
     sent_time: str | None
     exchange: str | None
-    """The exchange, for a sender that can't name it otherwise: a client of ``cmq/2``, whose PUBLISH
-    names none. 1.x knows neither this member nor the next."""
+    """The exchange to publish to. A ``cmq/2`` client names it here, because its PUBLISH frame has
+    no field for it. 1.x itself knows neither this member nor `routing_key`."""
     routing_key: str | None
     text: bytes
     """The envelope: the JSON as received, without surrounding white space."""
 
 
 def parse(data: Buffer) -> V1Message:
-    """Parse a message; `MalformedBatch` or `BatchTooLarge` when it is invalid."""
+    """Parse a message. Raises `MalformedBatch` or `BatchTooLarge` if it is invalid."""
     if len(data) > MAX_V1_MESSAGE:
         raise BatchTooLarge(f"a message of {len(data)} bytes; {MAX_V1_MESSAGE} at most")
     raw = bytes(data).strip(b" \t")
@@ -84,7 +87,7 @@ def parse(data: Buffer) -> V1Message:
         text = raw.decode()
     except UnicodeDecodeError as error:
         raise MalformedBatch(f"the message is not UTF-8: {error.reason}") from error
-    # Not only \n: some clients split lines at every line break of Unicode.
+    # Refuse every Unicode line break, not only \n, because some clients split lines at all of them.
     if text.splitlines() != [text]:
         raise MalformedBatch("the message is empty or has a line break in it")
     members = _members(text)
@@ -108,10 +111,11 @@ def parse(data: Buffer) -> V1Message:
 
 
 def stored_id(data: Buffer) -> tuple[str, bytes]:
-    """The id of a stored message, and its text; raises as `parse`.
+    """Return the id and the text of a stored message. Raises the same errors as `parse`.
 
-    This is faster than `parse`, which checked every member when the message arrived. In ASCII that
-    msgspec accepts, the only line breaks are \\n and \\r.
+    This is faster than `parse`, because it doesn't check again the members that were checked when
+    the message arrived. The fast path is for ASCII, where the only line breaks that msgspec accepts
+    are \\n and \\r.
     """
     raw = bytes(data).strip(b" \t")
     if raw.isascii() and b"\n" not in raw and b"\r" not in raw:
@@ -124,7 +128,7 @@ def stored_id(data: Buffer) -> tuple[str, bytes]:
 
 
 def split(data: Buffer) -> list[bytes]:
-    """Split a ``publish_batch`` into its messages, as they are in the array and not yet parsed.
+    """Split the array of a ``publish_batch`` into its messages' raw bytes, without parsing them.
 
     Raises `MalformedBatch` if it is no array or an empty one, and `BatchTooLarge` for too many
     messages.
@@ -177,7 +181,7 @@ def build(
 def header(
     message: V1Message, *, client: str, exchange: str, routing_key: str, now_ms: int
 ) -> Header:
-    """The header that an engine needs to store a message of `client`, as for a batch of one."""
+    """Return the header with which an engine stores a message of `client`, as a batch of one."""
     return Header(
         sender=client,
         certificate_sha256=bytes(HASH_SIZE),
@@ -199,13 +203,17 @@ class _Stored(msgspec.Struct):
 _STORED: Final = msgspec.json.Decoder(_Stored)
 _BATCH: Final = msgspec.json.Decoder(list[msgspec.Raw])
 _MAX_UNCHECKED_COMMAS: Final = 20 * MAX_V1_BATCH
-"""A line can hold six million one-byte items, whose list would take 400 MB before it is refused."""
+"""The number of commas above which a batch's items are counted before it is decoded. A line can
+hold six million one-byte items, whose list would take 400 MB before it could be refused."""
 
 
 @cache
 def _overlong_batch() -> msgspec.json.Decoder[Any]:
-    """A decoder that needs one item more than a batch may have, and skips the others. Making it
-    takes 0.1 s, so only a line with very many commas does."""
+    """Return a decoder that succeeds only for an array with more items than a batch may have.
+
+    The decoder skips all further items, so its memory is bounded. Building it takes 0.1 s, so it is
+    only built for a line with very many commas.
+    """
     items = [(f"item{number}", msgspec.Raw) for number in range(MAX_V1_BATCH + 1)]
     return msgspec.json.Decoder(msgspec.defstruct("OverlongBatch", items, array_like=True))
 
@@ -229,8 +237,10 @@ def _members(text: str) -> dict[str, Any]:
 
 
 def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """An object's members. A repeated name is an error, since readers could choose different
-    values."""
+    """Return a JSON object's members as a dict.
+
+    A repeated name is an error, because different parsers could choose different values.
+    """
     members = dict(pairs)
     if len(members) != len(pairs):
         raise ValueError("a member stands in it twice")

@@ -46,16 +46,17 @@ def seal_message(
     sent_time: str | None = None,
     others: Mapping[str, Any] | None = None,
 ) -> bytes:
-    """The JSON of a message for `receiver`. Sealing again gives other bytes: keep these for a
-    retry.
+    """Seal `text` for `receiver`, and return the message's JSON.
+
+    Sealing again would give different bytes, so keep the result for retries.
 
     The caller must have verified whose `public_key` it is. Raises `KeyRecordMalformed` when that
     key can't be used, `UsageError` for an invalid id or too long a text.
     """
     session_key = secrets.token_bytes(SESSION_KEY_SIZE)
     if not dialect.separate_tag:
-        # Receivers of 1.4.0 append the tag to the ciphertext, and reject messages without one;
-        # later ones ignore it. An empty tag works for both.
+        # A 1.4.0 receiver requires the member "tag" and appends it to the ciphertext. Later
+        # receivers ignore the member. So an empty tag works for both.
         others = {"tag": "", **(others or {})}
     return assemble(
         text,
@@ -82,8 +83,11 @@ def assemble(
     sent_time: str | None = None,
     others: Mapping[str, Any] | None = None,
 ) -> bytes:
-    """The last step of sealing, without randomness, so that test vectors can check every byte. Not
-    for other callers."""
+    """Encrypt `text` and build the message, from the given keys and nonce.
+
+    This step has no randomness, so that test vectors can check every byte. Only they and
+    `seal_message` may call it.
+    """
     ciphertext = _CIPHERS[dialect.cipher](session_key).encrypt(nonce, text, None)
     tag = None
     if dialect.separate_tag:
@@ -101,7 +105,7 @@ def assemble(
 
 
 def open_message(message: V1Message, *, receiver: str, key: V1Key, dialect: Dialect) -> bytes:
-    """The text of a message for client `receiver`. Its sender is not verified.
+    """Decrypt a message for the client `receiver`, and return its text. The sender is not verified.
 
     Raises a different kind of `BatchError` for each fault.
     """

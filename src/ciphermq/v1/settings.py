@@ -1,4 +1,4 @@
-"""Reads a server's configuration file of CipherMQ 1.x unchanged.
+"""Converts the settings of a CipherMQ 1.x server, so that its file can be used unchanged.
 
 Such a file is identified by ``server.connection_type``: 1.x requires it, and no other file contains
 it. Up to 1.2 there were no sections. 1.3 stored its keys in an SQLite file that ``[database]``
@@ -14,14 +14,15 @@ from ciphermq.server.settings.loader import V1_MARK, SettingsConverter
 
 _IMPLIED: Final[dict[str, dict[str, Any]]] = {
     "one_x": {"enabled": True, "tls_1_2": True},
-    # 1.x has no revocation and no permissions, and makes all its keys in one directory.
+    # 1.x has no revocation and no permissions, and keeps the CA's key beside the server's.
     "tls": {"crl_path": "", "allow_authority_key": True},
     "access": {"allow_all": True},
-    # Its log files have their own paths.
+    # A 1.x configuration gives each log file its own path.
     "logging": {"directory": ""},
 }
 _IMPLIED_BY_KEY: Final = {"storage": {"at_rest_key_path": ""}}
-"""Applies if there is an ``aes_key``, from which the other key is derived."""
+"""Further implied settings for a file with an ``aes_key``, from which the at-rest key is then
+derived."""
 
 
 _UNSUPPORTED: Final = {
@@ -92,7 +93,7 @@ def _add_implied(values: dict[str, Any]) -> None:
 def _remove_unsupported(values: dict[str, Any]) -> tuple[str, ...]:
     """Remove the sections that have no effect here; return a sentence for each.
 
-    Names that 1.x did not have stay, and are refused as mistakes.
+    Sections that 1.x never had are left in place, so that they are refused as mistakes.
     """
     found = [name for name in _UNSUPPORTED if values.pop(name, None) is not None]
     sentences = [f"[{name}] of 1.x has no effect: {_UNSUPPORTED[name]}" for name in found]
@@ -110,8 +111,8 @@ def _remove_unsupported(values: dict[str, Any]) -> tuple[str, ...]:
 def _normalise_logging(section: Any) -> None:
     """Replace the invalid values that 1.x accepted.
 
-    Empty ones stood for its defaults, and unknown words for `never` and `info`. 1.x read the
-    maximum size of a file, but did not apply it.
+    1.x treated empty values as its defaults, an unknown rotation as `never`, and an unknown level
+    as `info`. It read the maximum size of a file but did not apply it, so any size may appear.
     """
     if not isinstance(section, dict):
         return

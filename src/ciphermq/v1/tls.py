@@ -11,9 +11,10 @@ from ciphermq.transport.tls import client_context
 def v1_client_context(
     *, certificate: Path, key: Path, authority: Path, check_name: bool, only_1_2: bool = False
 ) -> ssl.SSLContext:
-    """Return a context for TLS 1.2 or 1.3; raise as `client_context` does.
+    """Return a client context for TLS 1.2 or 1.3. Raises the same errors as `client_context`.
 
-    It always checks the server's CA, and the server's name only with `check_name`. 1.x has no CRLs.
+    The context always verifies the server's certificate against the CA, and checks the server's
+    name only with `check_name`. It uses no CRL, because 1.x has none.
     """
     context = client_context(
         certificate=certificate,

@@ -1,9 +1,9 @@
 """Encrypts the public keys of 1.x clients at rest, in the format of 1.x.
 
-The table ``public_keys`` holds, each in base64, a client's encrypted key, a nonce of 12 bytes and a
-tag of 16. 1.x encrypts with AES-256-GCM, its documentation names ChaCha20-Poly1305; both use the 32
-bytes of ``[encryption] aes_key`` and no associated data. This module reads both, and writes what
-1.x reads, so that an operator can return to 1.x.
+For each client, the table ``public_keys`` holds the encrypted key, a 12-byte nonce and a 16-byte
+tag, each in base64. The code of 1.x encrypts with AES-256-GCM, although its documentation names
+ChaCha20-Poly1305. Both ciphers use the 32 bytes of ``[encryption] aes_key`` and no associated data.
+This module reads both, and writes what 1.x reads, so that an operator can go back to 1.x.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _TAG_SIZE: Final = 16
 
 
 class StoredKey(NamedTuple):
-    """A row of ``public_keys`` without its client, as text."""
+    """The base64 columns of a row of ``public_keys``, without the client's id."""
 
     ciphertext: str
     nonce: str
@@ -32,7 +32,10 @@ class StoredKey(NamedTuple):
 
 
 class V1AtRestKey:
-    """The ``aes_key`` of a 1.x configuration. Never printed."""
+    """Encrypts and decrypts stored keys with the ``aes_key`` of a 1.x configuration.
+
+    The key itself is never printed.
+    """
 
     def __init__(self, key: bytes) -> None:
         """Raise `CatalogError` unless `key` has 32 bytes."""
@@ -53,7 +56,7 @@ class V1AtRestKey:
     def open(self, client: str, stored: StoredKey) -> bytes:
         """Decrypt a row with either cipher.
 
-        Raises `CatalogError` if it was changed, or encrypted with another key.
+        Raises `CatalogError` if the row was tampered with, or was encrypted with another key.
         """
         try:
             ciphertext, nonce, tag = (base64.b64decode(part, validate=True) for part in stored)

@@ -13,14 +13,16 @@ class V1Publication(msgspec.Struct, frozen=True):
     """The recorded metadata of a published 1.x message."""
 
     message_id: str
-    """The sender's own id. Events use `ciphermq.protocol.v1_format.internal_id` instead."""
+    """The id that the sender chose. Events refer to the message by
+    `ciphermq.protocol.v1_format.internal_id` instead."""
     client: str
     exchange: str
     routing_key: str
     published_ms: int
     duplicate: bool = False
-    """Whether the broker had stored the message before. It may have been killed before it recorded
-    that, so the row is added if it is missing. An existing row stays as it is."""
+    """Whether the broker had already stored the message. The broker may have been killed before it
+    recorded the first publish, so a duplicate adds the row if it is missing. An existing row stays
+    as it is."""
 
 
 class V1Catalog(CatalogExtension, Protocol):
@@ -29,7 +31,7 @@ class V1Catalog(CatalogExtension, Protocol):
     async def put_v1_key(self, client: str, public_key: bytes) -> None:
         """Store a client's public key, durably and encrypted, replacing an earlier one.
 
-        Such a key is not signed and has no version to compare.
+        A 1.x key is not signed and has no version, so the new key is not compared with the old one.
         """
 
     async def get_v1_key(self, client: str) -> bytes | None:
@@ -39,12 +41,12 @@ class V1Catalog(CatalogExtension, Protocol):
         """Record a stored message. Never blocks; drops and counts the row if the buffer is full."""
 
     async def trace_message(self, message_id: str) -> dict[str, str | None] | None:
-        """Return everything recorded of a message, including what is still buffered; or None.
+        """Return everything that is recorded or buffered about a message, or None if it is unknown.
 
-        The values are ``message_id``, ``client``, ``exchange``, ``routing_key``, ``sent_time``
-        (when it was published), ``delivered_time`` (first) and ``acknowledged_time`` (last). Times
-        are in RFC 3339, and None if it has not happened. If two clients used one id, the first
-        one's message counts.
+        The keys are ``message_id``, ``client``, ``exchange``, ``routing_key``, ``sent_time`` (of
+        the publish), ``delivered_time`` (of the first delivery) and ``acknowledged_time`` (of the
+        last ack). A time is in RFC 3339, or None if the event has not happened. If two clients have
+        used the same id, the first client's message is returned.
         """
 
 

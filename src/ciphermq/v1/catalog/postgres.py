@@ -1,6 +1,7 @@
 """The 1.x part of the PostgreSQL catalog, in the tables of 1.x itself.
 
-Rows of messages are never pruned, as in 1.x. Until they are written, a copy is in the spool.
+As in 1.x, the rows of messages are never pruned. Until a row is written to the database, a copy is
+kept on disk in a `SpoolFile`.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from ciphermq.v1.catalog.rows import MessageRow, PendingV1Rows, timestamp
 from ciphermq.v1.catalog.spool import SpoolFile
 
 DATABASE_GRACE: Final = 10.0  # limit
-"""How long an event of a 1.x message waits for the message's row, which may be written a moment
-later."""
+"""How long a delivery or ack of a 1.x message waits for the message's row in PostgreSQL, which may
+be written a moment later."""
 
 _log = get_logger("catalog")
 
@@ -64,7 +65,10 @@ class V1PostgresCatalog(V1Catalog, PostgresExtension):
         return self._key
 
     async def _check_key(self, connection: Connection) -> None:
-        """Warn at the start, not only at each look-up, if the key is not the one that 1.x used."""
+        """Warn at the start if `aes_key` decrypts none of a sample of the stored keys.
+
+        Otherwise a wrong key would only show at each look-up.
+        """
         if self._key is None:
             return
         failure = None
@@ -111,7 +115,8 @@ class V1PostgresCatalog(V1Catalog, PostgresExtension):
                 await connection.execute(statements.ADD_MESSAGES, *zip(*new, strict=True))
             if duplicates := [_columns(row) for row in published if row.duplicate]:
                 await connection.execute(statements.ADD_MISSING, *zip(*duplicates, strict=True))
-        # The update is idempotent, and only its result shows which messages have no row yet.
+        # Apply the events even if an earlier attempt has committed them. The update is idempotent,
+        # and only its result shows which messages have no row yet.
         events = [row for row in rows if row.message_id is None]
         return await _update(connection, events) if events else []
 
@@ -122,7 +127,7 @@ class V1PostgresCatalog(V1Catalog, PostgresExtension):
 
 
 async def _update(connection: Connection, events: list[MessageRow]) -> list[MessageRow]:
-    """Add events to their messages' rows; return those that must wait for their row."""
+    """Write events to their messages' rows. Return the events that must wait for a missing row."""
     heads, tails = zip(*(statements.id_parts(row.internal_id) for row in events), strict=True)
     found = await connection.fetch(
         statements.UPDATE_MESSAGES,
@@ -140,7 +145,7 @@ async def _update(connection: Connection, events: list[MessageRow]) -> list[Mess
 
 
 def _within_grace(row: MessageRow) -> bool:
-    """Whether the message of an event may still be recorded."""
+    """Return whether an event should keep waiting for its message's row."""
     now = time.monotonic()
     if row.missed_at is None:
         row.missed_at = now

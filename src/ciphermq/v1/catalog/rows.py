@@ -12,7 +12,10 @@ from ciphermq.v1.catalog.interface import V1Publication
 
 
 class MessageRow(msgspec.Struct):
-    """Changes to a 1.x message's row; None: no change. The members are in the columns' order."""
+    """Buffered changes to a 1.x message's row. None means that a column doesn't change.
+
+    The members are in the order of the table's columns.
+    """
 
     internal_id: bytes
     message_id: str | None = None
@@ -21,12 +24,12 @@ class MessageRow(msgspec.Struct):
     routing_key: str | None = None
     sent_ms: int | None = None
     delivered_ms: int | None = None
-    """The first delivery."""
+    """The time of the first delivery."""
     acked_ms: int | None = None
-    """The last ack."""
+    """The time of the last ack."""
     noted_ms: int = 0
     missed_at: float | None = None
-    """When these events first found no row of their message in the database. Not a column."""
+    """When a flush first found that this message has no row in the database. Not a column."""
     duplicate: bool = False
     """See `V1Publication.duplicate`. Not a column."""
 
@@ -38,7 +41,7 @@ class PendingV1Rows:
         self._pending = pending
 
     def publish(self, publication: V1Publication) -> bool:
-        """Record who published a message; return false if its id is taken or the buffer full."""
+        """Record who published a message. Return False if its id is taken or the buffer is full."""
         with self._pending.lock:
             row = self._row(internal_id(publication.message_id), publication.published_ms)
             if row is None or row.message_id is not None:
@@ -52,7 +55,7 @@ class PendingV1Rows:
             return True
 
     def event(self, event: str, message: bytes, at_ms: int) -> bool:
-        """Record an engine's event; return false if it has no column or the buffer is full."""
+        """Record a delivery or an ack. Return False for other events, or if the buffer is full."""
         with self._pending.lock:
             if event == "delivered":
                 if row := self._row(message, at_ms):
@@ -64,7 +67,8 @@ class PendingV1Rows:
             return False
 
     def restore(self, rows: list[MessageRow]) -> None:
-        """Buffer taken rows again, because their messages are not yet in the database."""
+        """Put events back into the buffer, because the database has no row for their
+        messages yet."""
         with self._pending.lock:
             for old in rows:
                 row = self._pending.restore_message_row(old.internal_id, old)

@@ -1,11 +1,13 @@
 """Spools metadata of 1.x messages to files until PostgreSQL has stored it, in case the broker is
 killed.
 
-1.x stores a row for each message, so a killed broker must not lose any. Notes are appended without
-a sync, which protects them from a crash of the broker, but not of the machine. There are at most
-two files: one whose notes are being written to the database, and the current one, to which new
-notes are appended. A start reads both. Duplicate notes do no harm, because all notes of a message
-are merged into one row.
+1.x stores a row for each message, so a killed broker must not lose any row. Each publish and event
+is appended to a file as a note. The file is not synced, so the notes survive a crash of the broker,
+but not of the machine.
+
+There are at most two files: the current file, to which new notes are appended, and the previous
+file, whose notes are being written to the database. A starting broker reads both. Duplicate notes
+do no harm, because all notes of a message are merged into one row.
 """
 
 from __future__ import annotations
@@ -28,15 +30,15 @@ from ciphermq.v1.catalog.interface import V1Publication
 from ciphermq.v1.catalog.rows import MessageRow, PendingV1Rows
 
 WAITING_METADATA: Final = 64 * limits.MIB  # limit
-"""The size of a spool file, which holds metadata of 1.x messages until PostgreSQL has stored it.
-`MAX_PENDING_METADATA` rows need less.
+"""Maximum size of a spool file, which holds the metadata of 1.x messages until PostgreSQL has
+stored it. It is enough for `MAX_PENDING_METADATA` rows.
 """
 
 
 _LENGTH: Final = 4
 _MAX_BUFFERED: Final = 32
-"""The most notes that are buffered before a write. The journal syncs acks in another thread, and a
-kill after that loses the ack times that are still buffered.
+"""The most notes that are buffered before a write. The number is small because the journal syncs
+acks in another thread: if the broker is killed after that sync, the buffered ack times are lost.
 """
 _PRIVATE: Final = 0o600
 _EVENT: Final = b"e"
@@ -48,7 +50,7 @@ _Fields = tuple[str, str, str, str, int, bool]
 
 
 class SpooledEvent(msgspec.Struct, frozen=True, array_like=True):
-    """An event of a message."""
+    """A delivery or an ack of a message, as the spool stores it."""
 
     event: str
     batch_id: bytes
@@ -56,9 +58,9 @@ class SpooledEvent(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SpoolFile:
-    """The spool of one event loop.
+    """The pair of spool files. Only one event loop may use it.
 
-    A disk error is logged once. After it, the notes are only in memory.
+    A disk error is logged once. From then on, new notes are kept only in memory.
     """
 
     def __init__(self, path: Path) -> None:
@@ -74,7 +76,7 @@ class SpoolFile:
     # --- open and close -----------------------------------------------------------------------
 
     def open(self, pending: PendingV1Rows) -> None:
-        """Add the notes in the files to `pending`, then append further ones.
+        """Load the notes from the files into `pending`, and open the current file for appending.
 
         Raises `CatalogError` if the files can't be read: a start without them would lose their
         notes.
@@ -89,7 +91,8 @@ class SpoolFile:
                         pending.event(note.event, note.batch_id, note.at_ms)
                     else:
                         pending.publish(note)
-                os.truncate(path, whole)  # notes after a torn one could never be read
+                # Drop a torn note, or notes appended after it would be unreadable.
+                os.truncate(path, whole)
                 self._current = self._paths.index(path)
             self._open_current()
         except (OSError, *UNDECODABLE) as error:
@@ -99,7 +102,8 @@ class SpoolFile:
             ) from error
 
     def close(self) -> None:
-        """Stop taking notes. Files that are not empty stay."""
+        """Write the buffered notes and close the file. The files stay on disk for the
+        next start."""
         self._write()
         if self._descriptor >= 0:
             os.close(self._descriptor)
@@ -116,7 +120,7 @@ class SpoolFile:
         self._note(_EVENT + _pack(SpooledEvent(event, batch_id, at_ms)))
 
     def add_deferred(self, rows: list[MessageRow]) -> None:
-        """Note again the events that still wait for their messages' rows."""
+        """Write new notes for the events that still wait for their messages' rows."""
         for row in rows:
             for event, at_ms in (("delivered", row.delivered_ms), ("acked", row.acked_ms)):
                 if at_ms is not None:
@@ -133,7 +137,7 @@ class SpoolFile:
             asyncio.get_running_loop().call_soon(self._write)
 
     def _write(self) -> None:
-        """Write all notes of this iteration of the event loop, before its replies are sent."""
+        """Write the buffered notes. This runs once per loop iteration, before replies are sent."""
         self._writing = False
         notes, self._notes = self._notes, []
         if not notes or self._descriptor < 0:
@@ -161,7 +165,7 @@ class SpoolFile:
     def rotate(self) -> None:
         """Switch to the other file, because the notes so far are being written to the database.
 
-        Does nothing if the other file is still in use, because an earlier switch is not finished.
+        Does nothing if the other file still exists, because the previous flush has not finished.
         """
         other = self._paths[1 - self._current]
         if self._descriptor < 0 or other.exists() or not self._size:
@@ -172,7 +176,7 @@ class SpoolFile:
             self._open_current()
 
     def delete_previous(self) -> None:
-        """Delete the previous file: its notes are in the database, or were noted again."""
+        """Delete the previous file, whose notes are now in the database or in the current file."""
         self._write()  # first write the deferred events, or a kill in between would lose them
         with self._logging_errors():
             self._paths[1 - self._current].unlink(missing_ok=True)
@@ -194,7 +198,7 @@ class SpoolFile:
 
 
 def _read(data: bytes) -> tuple[list[SpooledEvent | V1Publication], int]:
-    """Return a file's notes, and the length of the complete ones: the last may be torn."""
+    """Return a file's complete notes and their length in bytes. A torn last note is left out."""
     notes: list[SpooledEvent | V1Publication] = []
     at = 0
     while (begin := at + _LENGTH) <= len(data):

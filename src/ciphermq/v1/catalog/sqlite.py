@@ -1,7 +1,7 @@
 """The 1.x part of the SQLite catalog: its tables ``onex_keys`` and ``messages``.
 
-The catalog creates the tables and prunes old messages. Keys are encrypted with its at-rest key, and
-the associated data bind each to its client::
+The core's catalog creates the tables and prunes old messages. Clients' keys are encrypted with the
+catalog's at-rest key. The associated data binds each key to its client::
 
     "CipherMQ/2 at rest 1.x" ‖ 0 ‖ u16 length ‖ client id
 """

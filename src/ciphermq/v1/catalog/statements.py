@@ -40,11 +40,12 @@ ADD_MESSAGES: Final = f"""{_ADD}
             ELSE excluded.acknowledged_time END
         WHERE m.client_id IS NOT DISTINCT FROM excluded.client_id
 """
-"""If a client uses its own id again, the row is that of the new message from then on, as in 1.x.
+"""Adds the rows of new messages. If a client reuses one of its ids, the new message takes over the
+row, as in 1.x.
 
-An equal id and time mean one message that was recorded twice: first by a broker that was killed
-before it saw the commit, then by the next broker. The next one may have read only part of the
-message's events.
+If both the id and the time are equal, the same message is being recorded twice: first by a broker
+that was killed before it saw the commit, and now by the next broker. The next broker may have read
+only some of the message's events, so the stored times are merged instead of replaced.
 """
 
 ADD_MISSING: Final = f"""{_ADD}
@@ -52,7 +53,8 @@ ADD_MISSING: Final = f"""{_ADD}
         acknowledged_time = COALESCE(excluded.acknowledged_time, m.acknowledged_time)
         WHERE m.client_id IS NOT DISTINCT FROM excluded.client_id
 """
-"""Adds duplicates that have no row. An existing row keeps the values of the first publish."""
+"""Adds the rows of duplicate publishes, if they are missing. An existing row keeps the values of
+the first publish."""
 
 UPDATE_MESSAGES: Final = f"""
     UPDATE message_metadata AS m SET

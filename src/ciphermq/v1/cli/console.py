@@ -1,7 +1,8 @@
 """The console output and log files of the CipherMQ 1.x clients.
 
-A line is ``[2025-09-08 07:03:00] [SENDER] Encrypted message …``, in local time, as in 1.x; with
-``--json`` it is one object. The texts of messages are shown, but never logged.
+As in 1.x, a line looks like ``[2025-09-08 07:03:00] [SENDER] Encrypted message
+…``, in local time. With ``--json``, each line is a JSON object. The texts of messages are shown on
+the console, but never written to the log.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ class V1Console:
     """The console of one program."""
 
     def __init__(self, program: str, logging: LoggingPart | None, *, as_json: bool) -> None:
-        """`logging`: the log files, if any. Raises `ConfigError` if they can't be written."""
+        """Start the console, and the log files if `logging` is given.
+
+        Raises `ConfigError` if the log files can't be written.
+        """
         self._program = program
         if isinstance(sys.stdout, io.TextIOWrapper):
             # The terminal's character set may lack characters of a message; that must not stop the
@@ -60,7 +64,7 @@ class V1Console:
             text = {} if fields else {"text": line}
             print_json({"time": now.isoformat(), "event": event, **text, **fields})
         else:
-            # In one write, so that other output can't come between.
+            # Write the line with one call, so that other output can't land in the middle of it.
             sys.stdout.write(f"[{now:%Y-%m-%d %H:%M:%S}] [{self._program}] {printable(line)}\n")
             sys.stdout.flush()
         if self._logs is not None:

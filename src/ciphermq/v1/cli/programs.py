@@ -118,7 +118,8 @@ def _texts_of(source: str | None) -> Iterator[AsyncIterator[list[bytes]] | None]
 def _warn_of_unread_input() -> None:
     """Warn if standard input is a pipe or a file with content.
 
-    A script that sends samples can have such an input for other reasons, so only `-` reads it.
+    A script that sends sample messages may have such an input for unrelated reasons. So the input
+    is read only if the user passes `-`.
     """
     with suppress(OSError):  # standard input may be closed
         status = os.fstat(0)
@@ -196,8 +197,10 @@ def receiver(
 
 
 async def _until_stopped(program: V1Receiver, console: V1Console) -> bool:
-    """Run the receiver; returns whether a signal stopped it. After Ctrl-C raises
-    `KeyboardInterrupt`, once the receiver has ended in order."""
+    """Run the receiver, and return whether a signal stopped it.
+
+    After Ctrl-C, this raises `KeyboardInterrupt` once the receiver has shut down cleanly.
+    """
     import asyncio
 
     loop = asyncio.get_running_loop()

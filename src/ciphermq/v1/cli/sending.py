@@ -27,7 +27,7 @@ class V1SendRun:
         self._source = source
         self._advance = advance
         self._key = plan.queue or plan.key or ("" if plan.exchange else None)
-        """The routing key; None until `_find_queue` has found it."""
+        """The routing key, or None until `_find_queue` has found it."""
 
     @staticmethod
     def check(plan: SendPlan, receivers: Sequence[str]) -> None:
@@ -55,7 +55,7 @@ class V1SendRun:
                 )
 
     async def send_directly(self, client: Client) -> None:
-        """Send all messages, and wait until each is confirmed; raises the first error."""
+        """Send all messages and wait for their confirms. Raises the first error that occurs."""
         if self._plan.whole:
             whole = await self._source.reading(lambda: read_whole(self._source))
             if (fault := why_no_text(whole)) is not None:
@@ -66,7 +66,8 @@ class V1SendRun:
             await self._send(client, texts)
 
     async def _send(self, client: Client, payloads: list[bytes]) -> None:
-        """Send these in order, and wait until they are confirmed; raises the first error."""
+        """Send `payloads` in order and wait for their confirms. Raises the first error
+        that occurs."""
         if self._key is None:
             first, *payloads = payloads
             self._key = await self._find_queue(client, first)
@@ -82,8 +83,11 @@ class V1SendRun:
                 answer.cancel()
 
     async def _find_queue(self, client: Client, payload: bytes) -> str:
-        """The receiver's queue: the one with its name, or the usual one of 1.x clients. Tries both
-        with the first message."""
+        """Send the first message, and return the name of the queue that took it.
+
+        The queue named after the receiver is tried first, and then ``NAME_queue``, as is usual in
+        1.x.
+        """
         (to,) = self._plan.to
         try:
             await (await self._post(client, payload, to))

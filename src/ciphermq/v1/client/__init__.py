@@ -1,1 +1,1 @@
-"""Messages to and from CipherMQ 1.x in a client of `cmq/2`."""
+"""Lets a `cmq/2` client exchange messages with clients of CipherMQ 1.x."""

@@ -67,28 +67,35 @@ class V1ClientConnection:
         return f"{name}, {version}, {bits} bits"
 
     def say(self, *commands: Command) -> None:
-        """Send commands. Raises `LocalProtocolError` if one fits into no line, and `ConnectionLost`
-        if the connection has ended."""
+        """Send commands, without waiting for their replies.
+
+        Raises `LocalProtocolError` if a command can't be encoded as a line, and `ConnectionLost` if
+        the connection has ended.
+        """
         if self._writer.is_closing():
             raise ConnectionLost(
                 f"the connection to the server at {format_address(self._where)} was lost"
             )
-        # Each in its own TLS record: servers of 1.4 take the result of one read for one command.
+        # Write each command as its own TLS record, because a 1.4 server treats the result of each
+        # read as one command.
         for line in [encode_command(command) for command in commands]:
             self._writer.write(line)
 
     async def drain(self) -> None:
         """Wait until the connection accepts more data. Raises `ConnectionLost` if it has ended."""
         try:
-            # Python 3.11's TLS notices the end only in the next iteration of the loop.
+            # Python 3.11's TLS layer notices a closed connection only in the loop's next iteration,
+            # so yield first.
             await asyncio.sleep(0)
             await self._writer.drain()
         except OSError as error:
             raise _explained(error, self._where) from error
 
     async def ask(self, command: Command, limit: float) -> Reply:
-        """Send a command and return its reply, when no other can come. `WaitTimeout` after `limit`
-        seconds, else raises as `hear`."""
+        """Send a command and return its reply. No other reply or message may be outstanding.
+
+        Raises `WaitTimeout` after `limit` seconds, and otherwise the same errors as `hear`.
+        """
         self.say(command)
         try:
             async with asyncio.timeout(limit):
@@ -100,9 +107,11 @@ class V1ClientConnection:
             ) from None
 
     async def hear(self) -> list[Reply]:
-        """The replies and messages received since the last call, at least one. `ConnectionLost` at
-        the end, `TlsFailed`, or the `RemoteProtocolError` that the server has caused. If cancelled,
-        nothing is lost."""
+        """Wait for at least one reply or message, and return all that came since the last call.
+
+        Raises `ConnectionLost` or `TlsFailed` if the connection ends, and `RemoteProtocolError` if
+        the server breaks the protocol. Cancelling the call loses nothing.
+        """
         await self._read()
         heard = list(self._heard)
         self._heard.clear()
@@ -117,13 +126,14 @@ class V1ClientConnection:
         with contextlib.suppress(OSError, TimeoutError):
             async with asyncio.timeout(_CLOSE):
                 await self._writer.drain()
-                if not self._writer.is_closing():  # or `abort` fails on Python 3.11.2
+                # After a second `close`, `abort` fails on Python 3.11.2.
+                if not self._writer.is_closing():
                     self._writer.close()
                 await self._writer.wait_closed()
         self._writer.transport.abort()
 
     async def _read(self) -> None:
-        """Read until something was heard; raises as `hear`."""
+        """Read until at least one reply has arrived. Raises the same errors as `hear`."""
         while not self._heard:
             try:
                 data = await self._reader.read(_READ)

@@ -1,8 +1,8 @@
 """The keys of 1.x receivers, checked against their pinned fingerprints.
 
-A 1.x key is not signed by its owner, so a server could hand out a key of its own and read the
-messages. The only protection is a person who has compared the key's fingerprint with its owner's,
-without using the server. Nothing is sealed to a key without that.
+A 1.x key is not signed by its owner, so a hostile server could hand out its own key and read the
+messages. The only protection is pinning: a person compares the key's fingerprint with its owner, by
+some way other than the server. Nothing is sealed to a key that is not pinned.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ V1_KEY_CACHE: Final = 1000  # limit
 class V1KeyCache:
     """The 1.x keys of receivers that a person has pinned, by client id.
 
-    The broker could send a wrong key. So a key is compared with its pin at each use, and the pin is
-    read from the file each time. Only the request to the broker is cached, for as long as for a
-    verified key record.
+    The broker could send a wrong key. So at each use, the pin is read from its file and the key is
+    compared with it. Only the broker's answer is cached, for the same time as a verified key
+    record.
     """
 
     def __init__(
@@ -41,23 +41,30 @@ class V1KeyCache:
         lifetime: float = limits.KEY_CACHE_LIFETIME,
         max_entries: int = V1_KEY_CACHE,
     ) -> None:
-        """`fetch` gets a client's current key from the broker; it is called again after `lifetime`
-        seconds."""
+        """Create an empty cache.
+
+        `fetch` gets a client's current key from the broker. Its result is cached for `lifetime`
+        seconds.
+        """
         self._trust = trust
         self._cache = FetchCache(fetch, lifetime, max_entries)
 
     async def key(self, client: str) -> bytes:
-        """The key to seal to. Raises `KeyNotPinned`, `PinnedKeyChanged`, or what `fetch` raises."""
+        """Return the pinned key of `client`, from the cache if possible.
+
+        Raises `KeyNotPinned`, `PinnedKeyChanged`, or an error of `fetch`.
+        """
         cached = self._cache.get(client)
         if cached is not None:
             try:
                 return await self._checked(client, cached)
             except PinnedKeyChanged:
-                self._cache.discard(client)  # another key was pinned since
+                self._cache.discard(client)  # another key was pinned after this one was cached
         return await self.newest(client)
 
     async def newest(self, client: str) -> bytes:
-        """The key that the broker hands out now; raises as `key`."""
+        """Fetch the client's key from the broker and check its pin. Raises the same errors as
+        `key`."""
         return await self._checked(client, await self._cache.fetch(client))
 
     async def _checked(self, client: str, key: bytes) -> bytes:
@@ -68,7 +75,7 @@ class V1KeyCache:
 def check_pinned(client: str, public_key: bytes, pinned: str | None) -> bytes:
     """Return `public_key` if `pinned` is its fingerprint.
 
-    Raises `KeyNotPinned` without a fingerprint, `PinnedKeyChanged` for another one.
+    Raises `KeyNotPinned` if `pinned` is None, and `PinnedKeyChanged` if it is another fingerprint.
     """
     found = fingerprint(public_key)
     if pinned is None:

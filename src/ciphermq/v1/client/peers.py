@@ -1,10 +1,11 @@
 """Lets a client of `cmq/2` exchange keys and messages with clients of CipherMQ 1.x.
 
-Keys of 1.x need the text protocol of 1.x, on a connection for one request. The broker can send any
-key, so a key is used only if a person has pinned its fingerprint.
+1.x keys can only be registered and fetched with the text protocol of 1.x, so each such request
+opens its own connection. A hostile broker can send any key, so a key is used only if a person has
+pinned its fingerprint.
 
-Messages use `cmq/2`, one in each batch. A message is sealed once. If it must be sent again on other
-connections, the bytes and the id stay the same, and the broker stores it once.
+Messages are sent over `cmq/2`, one per batch. Each message is sealed only once. If it must be
+resent on a new connection, its bytes and its id stay the same, so the broker stores it once.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from ciphermq.v1.protocol.messages import Command, Reply
 from ciphermq.v1.seal import seal_message
 
 _LOST_CONNECTIONS: Final = 3
-"""Number of connections that may end without an answer before the request fails."""
+"""The number of connections that end without an answer at which a request fails."""
 
 
 class V1PeerExchange:
@@ -94,7 +95,8 @@ class V1PeerExchange:
                     public_key=await self._keys.key(to),
                     dialect=dialect,
                     sent_time=datetime.fromtimestamp(message.sent_ms / 1000, UTC).isoformat(),
-                    # PUBLISH has no members for these. Receivers of 1.x ignore unknown members.
+                    # The PUBLISH frame has no fields for the route, so it goes into the message.
+                    # 1.x receivers ignore unknown members.
                     others={
                         "exchange": exchange,
                         "routing_key": to if routing_key is None else routing_key,
@@ -137,7 +139,7 @@ class V1PeerExchange:
     # --- requests ---------------------------------------------------------------------------
 
     async def _fetch_key(self, client: str) -> bytes:
-        """The key of `client` according to the broker."""
+        """Ask the broker for the key of `client`. The key is not checked against its pin yet."""
         reply = await self._ask(messages.GetKey(client))
         if reply is messages.FixedReply.KEY_NOT_FOUND:
             raise UnknownReceiver(f"no client {client!r} has registered a key of CipherMQ 1.x")
@@ -146,8 +148,11 @@ class V1PeerExchange:
         return read_public_key(reply.public_key)
 
     async def _ask(self, command: Command) -> Reply:
-        """The reply to one command, on a connection of its own. Repeats the command if the broker
-        is unavailable: all of these may be done twice."""
+        """Send one command on a new connection, and return its reply.
+
+        The command is retried while the broker is unavailable. That is safe, because all commands
+        sent here are idempotent.
+        """
         loop = asyncio.get_running_loop()
         deadline, backoff = loop.time() + self._context.timeouts.request, Backoff()
         lost = 0
@@ -157,7 +162,8 @@ class V1PeerExchange:
             except (ConnectFailed, ConnectionLost) as error:
                 pause = backoff.next()
                 lost += isinstance(error, ConnectionLost)
-                # A broker that refuses 1.x clients looks like one that is stopping.
+                # A broker that refuses 1.x clients closes the connection, just like a broker that
+                # is stopping. So retry lost connections only a few times.
                 if lost == _LOST_CONNECTIONS or loop.time() + pause >= deadline:
                     raise
             await asyncio.sleep(pause)

@@ -1,8 +1,8 @@
 """Opens messages of CipherMQ 1.x, for identities that accept them.
 
-Such a message is not signed, nor bound to its id, queue or time, so anyone who may publish can
-write any. An identity opens them only if its ``identity.toml`` says so, with a key for this purpose
-only. They are delivered as unverified, without a sender.
+Such a message is not signed, and is not bound to its id, queue or time. So anyone who may publish
+can forge one. An identity opens these messages only if its ``identity.toml`` enables that, and uses
+a separate key for them. They are delivered as unverified, without a sender.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MESSAGE_ID = "message_id"
 
 
 class V1Reader:
-    """An identity's key for messages of 1.x, and their dialect."""
+    """Opens 1.x messages with an identity's 1.x key, in the configured dialect."""
 
     def __init__(self, key: V1Key, settings: V1IdentitySettings) -> None:
         self.key = key
@@ -41,10 +41,11 @@ class V1Reader:
     ) -> V1Reader:
         """Return the reader of the identity in `directory`, whose other keys are `others`.
 
-        Raises `IdentityError` when there is no key for 1.x, or when it is one of the others.
+        Raises `IdentityError` if there is no key for 1.x, or if that key is also one of `others`.
         """
         path = directory / settings.keys / PRIVATE_FILE
-        if (flat := directory / f"{settings.keys}.{PRIVATE_FILE}").exists():  # in a mount
+        # A mounted secret has no subdirectories.
+        if (flat := directory / f"{settings.keys}.{PRIVATE_FILE}").exists():
             path = flat
         if not path.exists():
             raise IdentityError(
@@ -52,8 +53,9 @@ class V1Reader:
                 f"`ciphermq keys make --out {path.parent}`"
             )
         key = V1Key.load(path)
-        # Opening one kind of message must reveal nothing about the other. A hybrid public key
-        # contains an X25519 key.
+        # The 1.x key must differ from the keys for sealed batches, so that opening one kind of
+        # message reveals nothing about the other. A substring test is needed, because a hybrid
+        # public key contains an X25519 key.
         if any(key.public_key in bytes(other.public_key) for other in others):
             raise IdentityError(
                 f"{path} is also the key of sealed batches: make one only for 1.x with `ciphermq "

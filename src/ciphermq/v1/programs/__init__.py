@@ -1,7 +1,7 @@
 """The sender and the receiver of CipherMQ 1.x, with its configuration files.
 
-They speak the text protocol to servers of either version. The console's lines, the file of received
-messages and the dialects are exactly those of 1.x. Its faults are not: no message is printed twice,
-or acknowledged before it is on disk, a server's certificate is always verified, and a changed key
-is reported.
+They speak the text protocol to a server of 1.x or of 2.x. Their console lines, their file of
+received messages and their dialects are exactly as in 1.x. But they don't share its faults: no
+message is printed twice or acknowledged before it is on disk, the server's certificate is always
+verified, and a changed key is reported.
 """

@@ -13,9 +13,9 @@ from ciphermq.v1.client_settings import Generation
 from ciphermq.v1.keys import PRIVATE_FILE, V1Key
 
 _KEYS_OF_1_5: Final = Path("../../create_ca_key/Rust_Key_Maker_X25519")
-"""The only place where receivers of 1.5 look, relative to their own directory."""
+"""The only place where a 1.5 receiver looks for its key, relative to its own directory."""
 _KEYS_OF_1_4_2: Final = Path("..") / _KEYS_OF_1_5
-"""Where receivers of 1.4.2 look, which are one directory deeper."""
+"""Where a 1.4.2 receiver looks for its key. That receiver is one directory deeper."""
 _PLACES: Final = (Path("keys"), Path("certs"), Path(), _KEYS_OF_1_5, _KEYS_OF_1_4_2)
 
 
@@ -25,12 +25,14 @@ class OwnKey(NamedTuple):
     key: V1Key
     path: Path
     of_1_5: bool
-    """Whether only a receiver of 1.5 would have found it."""
+    """Whether the key was found in the place where only a 1.5 receiver looks."""
 
 
 def find_own_key(base: Path, given: Path | None) -> OwnKey:
-    """The key in the file `given`, or in the first of 1.x's places under `base` that has one.
-    Raises `IdentityError` when there is none."""
+    """Load the key from the file `given`, or else from the first place where 1.x would look.
+
+    Those places are relative to `base`. Raises `IdentityError` if there is no key.
+    """
     if given is not None:
         return OwnKey(V1Key.load(given), given, of_1_5=False)
     for place in _PLACES:
@@ -47,8 +49,8 @@ def find_own_key(base: Path, given: Path | None) -> OwnKey:
 class ReceiverKeyFiles:
     """The receivers' public keys as the server last sent them, each in a file.
 
-    Nothing proves that a key from the server is right. A changed key can be noticed, though: it may
-    mean an attack (man in the middle).
+    Nothing proves that a key from the server is right. But these files reveal when a key changes,
+    which may mean a man-in-the-middle attack.
     """
 
     def __init__(self, base: Path, generation: Generation, *, accept_new: bool) -> None:
@@ -56,18 +58,20 @@ class ReceiverKeyFiles:
         self._accept_new = accept_new
 
     def path(self, receiver: str) -> Path:
-        """The file of `receiver`. A client id can't contain a path."""
+        """Return the path of the receiver's key file. A valid client id has no path separators."""
         return self._directory / f"{receiver}_public.key"
 
     def load(self, receiver: str) -> bytes | None:
-        """Return the key from an earlier run; None if there is none. Raises `IdentityError` for an
-        invalid file."""
+        """Return the key saved by an earlier run, or None. Raises `IdentityError` for an invalid
+        file."""
         path = self.path(receiver)
         return keys.load_public_key(path) if path.exists() else None
 
     def take(self, receiver: str, key: bytes) -> bool:
-        """Store the key that the server sends now; returns whether it has changed.
-        Raises `PinnedKeyChanged` for a changed key, unless new keys are accepted."""
+        """Save the key that the server has just sent, and return whether it replaced another key.
+
+        Raises `PinnedKeyChanged` for a changed key, unless new keys are accepted.
+        """
         before = self.load(receiver)
         if before is not None and hmac.compare_digest(before, key):
             return False

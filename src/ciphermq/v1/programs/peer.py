@@ -35,26 +35,27 @@ class Reporter(Protocol):
     """Reports an event: as a line for the console, and as fields for programs."""
 
     def __call__(self, event: str, line: str, /, **fields: Any) -> None:
-        """`event`: one word for what happened; `line`: the text of 1.x."""
+        """Report `event`, a one-word name for what happened. `line` is the text that 1.x prints."""
 
 
 @dataclass(frozen=True, slots=True)
 class V1Peer:
-    """A server, and this client's identity there."""
+    """The address of a server, and the identity with which this client connects to it."""
 
     host: str
     port: int
     client: str
     """The client id: the CN of its certificate."""
     context: ssl.SSLContext
-    """The TLS context from the files at the start."""
+    """The TLS context that was built from the files when the program started."""
     server_name: str
     read_context: Callable[[], ssl.SSLContext]
-    """Makes a TLS context from the current files."""
+    """A function that builds a new TLS context from the current files."""
 
     @classmethod
     def of(cls, file: ClientFile) -> V1Peer:
-        """The peer in a configuration. `ConfigError` or `IdentityError` for invalid files."""
+        """Build the peer from a configuration. Raises `ConfigError` or `IdentityError` for bad
+        files."""
         tls = file.tls
         read_context = partial(
             v1_client_context,
@@ -64,8 +65,8 @@ class V1Peer:
             check_name=tls.check_hostname,
             only_1_2=tls.protocol == "PROTOCOL_TLSv1_2",
         )
-        # Senders of 1.5 check the name of the address to which they connect; all others check this
-        # one.
+        # A 1.5 sender expects the server's certificate to name the address that it connects to. All
+        # other clients expect "localhost".
         named = file.server_address if file.generation is Generation.V1_5 else LOCALHOST
         return cls(
             file.server_address,
@@ -77,7 +78,8 @@ class V1Peer:
         )
 
     async def connect(self, limit: float) -> V1ClientConnection:
-        """Connect with the current files; raises as `V1ClientConnection.open`."""
+        """Connect with the current certificate files. Raises the errors of
+        `V1ClientConnection.open`."""
         where, context = (self.host, self.port), await in_thread(self._newest)
         return await V1ClientConnection.open(
             where, context, server_name=self.server_name, limit=limit
@@ -87,11 +89,11 @@ class V1Peer:
         try:
             return self.read_context()
         except IdentityError:
-            return self.context  # while the files are being replaced
+            return self.context  # the files are being replaced, so use the first context
 
 
 def check_files(file: ClientFile, path: Path) -> None:
-    """Raises `ConfigError` for the first missing file in the configuration at `path`."""
+    """Raise `ConfigError` if a TLS file that the configuration at `path` names is missing."""
     for name, field in type(file.tls).model_fields.items():
         value = getattr(file.tls, name)
         if isinstance(value, Path) and not value.is_file():
@@ -102,8 +104,11 @@ def check_files(file: ClientFile, path: Path) -> None:
 
 
 def dialect_of(file: ClientFile, dialect: str | None, *, v1_5: bool) -> Dialect:
-    """Return the requested dialect, else the file's, else that of the file's generation. `v1_5`:
-    whether other files come from 1.5."""
+    """Return the dialect from the option `dialect`, the file's ``one_x``, or the file's generation.
+
+    The first of these that names a dialect wins. `v1_5` says that other evidence, such as the key's
+    location, points to 1.5.
+    """
     said, generation = file.one_x, file.generation
     newest = v1_5 or generation is Generation.V1_5
     usual = SessionSeal.V1_5 if newest else SessionSeal.V1_4

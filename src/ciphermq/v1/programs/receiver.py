@@ -1,11 +1,11 @@
 """The receiver of CipherMQ 1.x: shows the messages of its queue until it is stopped.
 
-Each message goes through these steps in order: it is opened, written to disk, shown, acknowledged.
-If the server missed the ack and sends the message again, it is acknowledged again and not shown. A
-message that can't be opened is reported and stays on the server.
+Each message is decrypted, written to disk, shown and acknowledged, in that order. If the server has
+missed the ack and sends the message again, the message is acknowledged again but not shown. A
+message that can't be decrypted is reported and stays on the server.
 
-An unconfirmed ack is sent again. After the last attempt the message stays on the server too, and is
-redelivered on the next connection.
+An ack that the server doesn't confirm is sent again. If the last attempt fails too, the message
+stays on the server and is redelivered on the next connection.
 """
 
 from __future__ import annotations
@@ -57,22 +57,24 @@ class _Acks:
         return len(self._sent)
 
     def send(self, message_ids: Iterable[str], now: float) -> list[str]:
-        """Add those ids whose acks are not under way yet, and return them."""
+        """Start tracking acks for `message_ids`, and return the ids that were not
+        tracked already."""
         fresh = [each for each in message_ids if each not in self._sent]
         self._sent.update((each, (now + ACK_TIMEOUT, 1)) for each in fresh)
         return fresh
 
     def confirmed(self, message_id: str) -> bool:
-        """Remove an id; returns whether its ack was under way."""
+        """Stop tracking a confirmed ack, and return whether it was tracked."""
         return self._sent.pop(message_id, None) is not None
 
     def next_time(self) -> float | None:
-        """When the first ack is due again."""
-        # All wait equally long, so the first one sent is the first due.
+        """Return when the next ack is due to be resent, or None if no ack is unconfirmed."""
+        # All acks have the same timeout, so the first one sent is the first one due.
         return next((due for due, _ in self._sent.values()), None)
 
     def overdue(self, now: float) -> tuple[list[str], list[str]]:
-        """The ids whose acks must be sent again, and those with too many attempts."""
+        """Return the ids whose acks must be resent now, and the ids that have used up their
+        attempts."""
         late = [(each, attempts) for each, (due, attempts) in self._sent.items() if due <= now]
         for message_id, _ in late:
             del self._sent[message_id]
@@ -83,7 +85,7 @@ class _Acks:
 
 
 class V1Receiver:
-    """Runs one receiver. `received` is correct whenever it ends."""
+    """Runs one receiver. The count in `received` is valid however the run ends."""
 
     def __init__(
         self,
@@ -97,12 +99,14 @@ class V1Receiver:
         count: int | None = None,
         wait: float | None = None,
     ) -> None:
-        """Ends after `count` new messages, or `wait` seconds without one."""
+        """Prepare a receiver that stops after `count` new messages, or `wait` seconds
+        without any."""
         self._file = file
         self._peer = peer
         self._key = key
         self._dialect = dialect
-        # The file of 1.x does not name the cipher, but AEAD shows which of the two was used.
+        # A 1.x configuration doesn't name the cipher. Unless ``one_x`` does, both ciphers are
+        # tried: only the right one passes authentication.
         fixed = file.one_x.cipher is not None
         self._ciphers = (dialect.cipher,) if fixed else tuple(PayloadCipher)
         self._record = record
@@ -124,9 +128,9 @@ class V1Receiver:
     async def run(self) -> None:
         """Run until stopped, or until the requested messages have come.
 
-        Connects again every second while the server is unavailable. Raises `TlsFailed` and
-        `Refused` only before the first subscription: later they may be temporary. Raises
-        `StoreError` if the file can't be written.
+        While the server is unavailable, the receiver reconnects every second. `TlsFailed` and
+        `Refused` are raised only before the first subscription, because later they may be
+        temporary. Raises `StoreError` if the file of messages can't be written.
         """
         self._latest = time.monotonic()
         while not self._done:
@@ -146,7 +150,7 @@ class V1Receiver:
         return enough or self._stop.is_set() or self._idle_left() == 0.0
 
     def _idle_left(self) -> float | None:
-        """Seconds left for the next new message; None: no limit."""
+        """Return the seconds left to wait for a new message, or None if there is no limit."""
         if self._wait is None:
             return None
         return max(0.0, self._latest + self._wait - time.monotonic())
@@ -226,7 +230,7 @@ class V1Receiver:
                 await asyncio.gather(connecting, return_exceptions=True)
 
     async def _read_replies(self, connection: V1ClientConnection) -> None:
-        """Handle the next replies, and overdue acks."""
+        """Wait for the next replies and handle them, then resend overdue acks."""
         times = [self._acks.next_time(), self._idle_end()]
         due = min((each for each in times if each is not None), default=None)
         reading = asyncio.ensure_future(connection.hear())
@@ -249,7 +253,8 @@ class V1Receiver:
         return None if self._wait is None else self._latest + self._wait
 
     async def _await_confirmations(self, connection: V1ClientConnection) -> None:
-        """Wait a moment for the last confirmations; the other messages are redelivered later."""
+        """Wait briefly for the last acks to be confirmed. Unacked messages are
+        redelivered later."""
         try:
             async with asyncio.timeout(_CLOSE_TIMEOUT):
                 while len(self._acks):
@@ -288,9 +293,10 @@ class V1Receiver:
         return self._count is not None and self.received + more >= self._count
 
     def _opened(self, message: MessageReply) -> ReceivedMessage | None:
-        """The opened message; None when it does not open, which is reported once."""
+        """Decrypt a message, or return None if that fails. Each failed message is reported once."""
         try:
-            v1_format.check_message_id(message.message_id)  # an ack could not hold an invalid one
+            # A message with an invalid id could not be acked.
+            v1_format.check_message_id(message.message_id)
             text = self._open(message.message)
         except BatchError as error:
             if message.message_id not in self._refused:

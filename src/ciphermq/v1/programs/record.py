@@ -4,10 +4,11 @@ The file has one JSON object in each line, as receivers of 1.x wrote it::
 
     {"message_id": "sender_1-1a2b3c4d-receiver_1", "message": "Hello", "timestamp": 1757314980.5}
 
-A line is on disk before its message is shown or acknowledged. The index (an SQLite file,
-``.received_messages.jsonl.ids``) saves reading the whole file: after a crash, missing ids are read
-from the lines added since. So each message is in the file once, however often it comes and whatever
-crashes. The file may be rotated at any time; its ids stay in the index.
+A line is on disk before its message is shown or acknowledged. The index of ids is an SQLite file,
+``.received_messages.jsonl.ids``, which saves reading the whole file at each start. After a crash,
+the ids that the index lacks are read from the lines added since its last update. So each message is
+in the file once, despite redeliveries and crashes. The file may be rotated at any time, and its ids
+then stay in the index.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class ReceivedMessage(NamedTuple):
     message_id: str
     text: str
     at: float
-    """When it was received: seconds since the epoch."""
+    """When the message was received, in seconds since 1970."""
 
     def line(self) -> bytes:
         members = {"message_id": self.message_id, "message": self.text, "timestamp": self.at}
@@ -55,7 +56,7 @@ class ReceivedMessage(NamedTuple):
 
 
 class ReceivedFile:
-    """The file at `path`, for one receiver at a time."""
+    """The file of received messages at `path`. Only one receiver can have it open at a time."""
 
     def __init__(self, path: Path) -> None:
         """Open the file, or make it. Raises `StoreError` if it can't be used, or is in use."""
@@ -85,7 +86,8 @@ class ReceivedFile:
         self._file = FileWriter(self.path, in_use=in_use, lines=True, pending=pending, name=name)
         stack.callback(self._file.close)
         write = pending.load()
-        # The index is not synced, so after a power cut a complete write may have been acked.
+        # The index is not synced, so after a power cut it may not show that a write was committed
+        # and acked. Therefore a complete write is kept.
         rotated = self._file.recover(keep_complete=True)
         self._catch_up(None if write is None else write.offset, rotated)
 
@@ -100,7 +102,8 @@ class ReceivedFile:
         self._parts.close()
 
     def __contains__(self, message_id: object) -> bool:
-        """Whether a message with this id is in the file, or was."""
+        """Return whether a message with this id has been written to the file, even before a
+        rotation."""
         key = internal_id(str(message_id))
         try:
             found = self._ids.execute("SELECT 1 FROM shown WHERE id = ?", (key,)).fetchone()
@@ -120,9 +123,14 @@ class ReceivedFile:
             raise self._damaged(error) from error
 
     def _catch_up(self, last_write: int | None, rotated: bytes) -> None:
-        """Add the file's new ids to the index, among them those from the offset `last_write`,
-        and those of the lines `rotated`, which are in a renamed file."""
-        # A message whose id is in the index is acked, and a killed run may not have synced it.
+        """Add the ids that the index lacks after a restart.
+
+        The file is read from where the index ends, or from the offset `last_write` if that is
+        earlier. `rotated` holds further lines, which a killed run wrote to a file that has since
+        been renamed.
+        """
+        # A message whose id is in the index gets acked. A killed run may not have synced its last
+        # lines, so sync them before indexing them.
         system.sync_data(self._file.descriptor)
         about = os.fstat(self._file.descriptor)
         known = self._ids.execute("SELECT inode, read FROM file").fetchone()
@@ -157,7 +165,7 @@ class ReceivedFile:
 
 
 def _ids_in(line: bytes) -> list[str]:
-    """The id in a line; none if the line is invalid, which is no error."""
+    """Return a list with the line's message id, or an empty list if the line is invalid."""
     try:
         members = json.loads(line)
     except (ValueError, RecursionError):

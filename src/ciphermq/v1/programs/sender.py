@@ -1,9 +1,9 @@
 """The sender of CipherMQ 1.x: sends messages to each of its receivers until they are acknowledged.
 
-A window of messages is sent before the first ACK is read; without an ACK, the same bytes are sent
-again. An attempt counts when the server refuses, does not answer in time, or ends the connection
-before any ACK. A connection lost after an ACK does not count, so a server may be restarted any
-number of times.
+The sender sends a window of messages before it reads the first ACK. If a message gets no ACK, the
+same bytes are sent again. An attempt counts as failed if the server refuses the message, doesn't
+answer in time, or closes the connection before any ACK. Losing a connection that has delivered an
+ACK doesn't count, so a server may be restarted any number of times.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from ciphermq.v1.protocol.messages import Command, Reply
 from ciphermq.v1.seal import seal_message
 
 _UNAVAILABLE: Final = (ConnectFailed, ConnectionLost, WaitTimeout)
-"""The errors while a server restarts."""
+"""The errors that occur while a server restarts."""
 _FOR_MESSAGE: Final = " for message "
 
 
@@ -54,16 +54,19 @@ class V1OutgoingMessage:
     routing_key: str
     sealed: bytes
     group: int
-    """Number of its command: in 1.4.0 several messages share one."""
+    """The number of the command that carries the message. In 1.4.0, several messages share one
+    command."""
     attempts: int = 0
     due: float = 0.0
-    """When it may be tried again, on the monotonic clock."""
+    """When the message may be retried, on the monotonic clock."""
     maybe_stored: bool = False
-    """Whether an attempt got no answer. A later refusal says nothing about that attempt."""
+    """Whether an attempt got no answer, so that the server may have stored the message. A later
+    refusal doesn't change that."""
 
 
 class V1Sender:
-    """Runs one sender. `acknowledged` and `failed` are correct whenever it ends."""
+    """Runs one sender. The results in `acknowledged` and `failed` are valid however the
+    run ends."""
 
     def __init__(
         self,
@@ -75,7 +78,7 @@ class V1Sender:
         *,
         count: int | None = None,
     ) -> None:
-        """`count`: the number of sample messages, by default as in `file`."""
+        """Prepare the sender. `count` overrides the number of sample messages in `file`."""
         self._file = file
         self._pace = file.pace
         self._peer = peer
@@ -99,12 +102,12 @@ class V1Sender:
     async def run(self, texts: AsyncIterable[Iterable[bytes]] | None = None) -> None:
         """Send the user's `texts`, or else the sample messages that the file describes.
 
-        Each portion of `texts` is sent over a connection of its own. So no connection can be lost
-        while the sender waits for its input.
+        Each portion of `texts` is sent over a new connection. So no connection is open, and none
+        can be lost, while the sender waits for its input.
 
-        Raises `Unfinished` when some have failed, a `TransportError` when the server stays
-        unavailable, a `KeyRecordError` (such as `PinnedKeyChanged`) when a receiver's key must not
-        be used.
+        Raises `Unfinished` if some messages have failed, a `TransportError` if the server stays
+        unavailable, and a `KeyRecordError` (such as `PinnedKeyChanged`) if a receiver's key must
+        not be used.
         """
         begun = time.monotonic()
         await self._fetch_keys()
@@ -189,7 +192,8 @@ class V1Sender:
         deadline = time.monotonic() + limit
         while True:
             try:
-                # A pause can end late. The last attempt still needs the time to learn its error.
+                # The pause may have run past the deadline. Give the last attempt enough time
+                # anyway, so that it fails with its real error.
                 return await self._open(purpose, max(deadline - time.monotonic(), min(limit, 1.0)))
             except _UNAVAILABLE as error:
                 if time.monotonic() + RETRY_PAUSE >= deadline:
@@ -290,7 +294,8 @@ class V1Sender:
             pass
 
     async def _send_over_one_connection(self) -> bool:
-        """Send until everything is answered, which returns True, or the connection fails."""
+        """Send over a new connection. Return True if all messages are settled, False if
+        it failed."""
         connection = await self._connect("for sending messages")
         self._progress = False
         try:
@@ -314,7 +319,7 @@ class V1Sender:
         return True
 
     async def _fill(self, connection: V1ClientConnection) -> bool:
-        """Fill the window; returns whether answers are outstanding."""
+        """Send messages until the window is full. Return whether any answers are outstanding."""
         while len(self._in_flight) < self._window:
             group = await self._next_group()
             if not group:
@@ -326,8 +331,10 @@ class V1Sender:
         return bool(self._in_flight)
 
     async def _next_group(self) -> list[V1OutgoingMessage]:
-        """The next messages: retries that are due, else new ones; [] means to wait for
-        answers."""
+        """Return the messages for the next command: a retry that is due, or else new messages.
+
+        An empty list means that there is nothing to send until more answers arrive.
+        """
         now = time.monotonic()
         if self._retries and self._retries[0].due <= now:
             return self._numbered([self._retries.popleft()])
@@ -374,8 +381,11 @@ class V1Sender:
             self._retry(message, said)
 
     def _refused_by(self, reply: Reply) -> list[V1OutgoingMessage]:
-        """The messages that a refusal is about: the one it names, or else the oldest command's,
-        since answers come in the order of commands."""
+        """Return the messages that a refusal applies to.
+
+        If the refusal names no message, it applies to the oldest command, because answers come in
+        the order of the commands.
+        """
         if isinstance(reply, messages.ErrorReply):
             _, named, message_id = reply.reason.rpartition(_FOR_MESSAGE)
             if named and message_id in self._in_flight:
@@ -387,7 +397,8 @@ class V1Sender:
         return [message for message in self._in_flight.values() if message.group == oldest.group]
 
     def _lost(self, error: Exception) -> None:
-        """The connection has failed: send its unanswered messages again, before new ones."""
+        """After a lost connection, queue its unanswered messages for resending, ahead of
+        new ones."""
         out, self._in_flight = list(self._in_flight.values()), {}
         self._say("lost", f"Connection lost: {error}", unacknowledged=len(out))
         counts = not self._progress or isinstance(error, WaitTimeout)
@@ -425,10 +436,11 @@ class V1Sender:
 
 
 def _new_correlation_id() -> str:
-    """Return 128 random bits. With the 32 of 1.x, two of ten thousand messages may share an id."""
+    """Return a random id of 128 bits. With the 32 bits of 1.x, ten thousand messages
+    can collide."""
     return secrets.token_hex(16)
 
 
 def _backoff(attempts: int) -> float:
-    """Seconds to wait after this many attempts: doubles each time, as in 1.x, but with a limit."""
+    """Return the seconds to wait after `attempts` failures. It doubles as in 1.x, up to a limit."""
     return min(2.0 ** min(attempts - 1, 32), limits.RECONNECT_BACKOFF_MAX)

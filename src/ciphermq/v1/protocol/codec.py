@@ -1,7 +1,7 @@
 """Encodes and decodes commands and replies as lines. `messages` describes them.
 
-An encoded line is always one line: names, ids and reasons from other clients can end neither the
-line nor a word within it.
+Encoding always yields exactly one line. A name, id or reason that comes from another client can't
+inject a line break, or a space into a word.
 """
 
 from __future__ import annotations
@@ -42,27 +42,28 @@ from ciphermq.v1.protocol.messages import (
 )
 
 MAX_LINE: Final = 4 * limits.KIB
-"""A line of the 1.x protocol without a message: three names, or a key."""
+"""Length of a 1.x protocol line that carries no message: enough for three names, or a key."""
 
 MAX_BATCH_LINE: Final = 12 * limits.MIB
-"""A ``publish_batch`` with `MAX_V1_BATCH` small messages."""
+"""Length of a ``publish_batch`` line: enough for `MAX_V1_BATCH` small messages."""
 
 MAX_REASON: Final = 500
-"""Characters of an error in the 1.x protocol. With an id it fits a line in any script."""
+"""Characters of an error's text in the 1.x protocol. Together with an id, it fits a line even in
+multi-byte characters."""
 
 
 # --- words ------------------------------------------------------------------------------------
 
 
 def _last(text: str) -> bytes:
-    """`text` as the rest of a line."""
+    """Encode `text` as the last field of a line, where inner spaces are allowed."""
     if not text or text != text.strip(" ") or text.splitlines() != [text]:
         raise LocalProtocolError(f"{shortened(text)!r} can't stand at the end of a line")
     return _utf8(text)
 
 
 def _word(text: str) -> bytes:
-    """`text` as one word."""
+    """Encode `text` as one word, which must contain no white space."""
     if text.split() != [text]:
         raise LocalProtocolError(f"{shortened(text)!r} is not one word")
     return _utf8(text)
@@ -83,14 +84,17 @@ def _sent_id(message_id: str) -> bytes:
 
 
 def _json(message: bytes) -> bytes:
-    """A message as its sender wrote it; `ciphermq.v1.message` has checked that it is one line."""
+    """Return a message unchanged, after a quick check that it is one line.
+
+    `ciphermq.v1.message` has done the full check.
+    """
     if not message or b"\n" in message or b"\r" in message:
         raise LocalProtocolError("a message is empty or more than one line")
     return message
 
 
 def _harmless(reason: str, most: int = MAX_REASON) -> bytes:
-    """A reason as one line. It may quote other clients' names and ids, with line breaks in them."""
+    """Shorten and escape `reason`, which may quote another client's text with line breaks in it."""
     text = "".join(
         each if each.isprintable() else repr(each)[1:-1] for each in shortened(reason, most)
     )
@@ -115,7 +119,7 @@ _MESSAGES: Final = V1Word(bytes, _json)
 
 
 class V1CommandRule(NamedTuple):
-    """A command: its words, the reply if some are missing, and its greatest length."""
+    """The syntax of a command: its words, the reply if any is missing, and its maximum length."""
 
     command: type[Command]
     words: tuple[V1Word, ...]
@@ -150,7 +154,7 @@ RULES: Final[Mapping[bytes, V1CommandRule]] = {
     b"get_public_key": _GET_KEY,
 }
 _VERBS: Final = {rule.command: verb for verb, rule in RULES.items()}
-"""Each command's newest verb: the last one above."""
+"""The verb to send for each command. If `RULES` has two, the later and newer one is used."""
 
 _LONGEST_VERB: Final = max(map(len, RULES))
 
@@ -159,15 +163,14 @@ _LONGEST_VERB: Final = max(map(len, RULES))
 
 
 def longest_command(line: bytes | bytearray) -> int:
-    """The greatest length of a line that begins with these bytes (all of them, if there are
-    few)."""
+    """Return the maximum length of a command line that begins with the bytes `line`."""
     verb, space, _ = line[: _LONGEST_VERB + 1].partition(b" ")
     rule = RULES.get(bytes(verb)) if space else None
     return MAX_LINE if rule is None else rule.longest
 
 
 def decode_command(line: bytes) -> Command | InvalidCommand:
-    """Decode a line without its end."""
+    """Decode a command from a line without its terminator."""
     verb, _, rest = line.partition(b" ")
     rule = RULES.get(verb)
     if rule is None:
@@ -192,7 +195,7 @@ def decode_command(line: bytes) -> Command | InvalidCommand:
 
 
 def command_too_long(line: bytes | bytearray) -> InvalidCommand:
-    """The reply to a command that begins with these bytes and is too long."""
+    """Return the error reply for an overlong command that begins with the bytes `line`."""
     verb, _, _ = bytes(line[: _LONGEST_VERB + 1]).partition(b" ")
     most = longest_command(line)
     if verb == b"publish":
@@ -205,8 +208,10 @@ def command_too_long(line: bytes | bytearray) -> InvalidCommand:
 
 
 def encode_command(command: Command) -> bytes:
-    """Return the line, with its terminator. Raises `LocalProtocolError` for a command that fits
-    into no line."""
+    """Encode a command as a line with its terminator.
+
+    Raises `LocalProtocolError` if the command can't be written as a valid line.
+    """
     if isinstance(command, RegisterKey) and command.client is not None:
         verb, words = b"register_key", [_word(command.client), _word(command.public_key)]
     else:
@@ -242,8 +247,7 @@ _REPLIES: Final[Mapping[bytes, Callable[[str], Reply]]] = {
 
 
 def longest_reply(line: bytes | bytearray) -> int:
-    """The greatest length of a line that begins with these bytes (all of them, if there are
-    few)."""
+    """Return the maximum length of a reply line that begins with the bytes `line`."""
     return MAX_LINE + (MAX_V1_MESSAGE if line.startswith(_MESSAGE) else 0)
 
 
@@ -253,7 +257,7 @@ def reply_too_long(line: bytes | bytearray) -> NoReturn:
 
 
 def decode_reply(line: bytes) -> Reply:
-    """Decode a line without its end."""
+    """Decode a reply from a line without its terminator."""
     said = _FIXED.get(line)
     if said is not None:
         return said
@@ -270,8 +274,11 @@ def decode_reply(line: bytes) -> Reply:
 
 
 def show_reply(reply: Reply) -> str:
-    """A reply that was received, as one line for people. Unlike `encode_reply`, this accepts all
-    that `decode_reply` returns, such as an invalid id."""
+    """Format a received reply as one line for people to read.
+
+    Unlike `encode_reply`, this accepts everything that `decode_reply` returns, such as an invalid
+    id.
+    """
     match reply:
         case FixedReply():
             line = reply.value
@@ -286,8 +293,10 @@ def show_reply(reply: Reply) -> str:
 
 
 def encode_reply(reply: Reply) -> bytes:
-    """Return the line, with its terminator. Raises `LocalProtocolError` for a reply that fits into
-    no line."""
+    """Encode a reply as a line with its terminator.
+
+    Raises `LocalProtocolError` if the reply can't be written as a valid line.
+    """
     match reply:
         case FixedReply():
             return reply.value.encode() + b"\n"

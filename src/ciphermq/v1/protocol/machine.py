@@ -6,9 +6,9 @@ to pass received bytes, so the same kind of connection can use either::
     receive_data(data)                            any part of the stream
     get_buffer() → fill it → buffer_updated(n)    as `asyncio.BufferedProtocol` does
 
-The greatest length of a line depends on its first word, so a message is refused before it is read
-completely. A server answers a line that is too long with an error, and skips the rest of it. A
-client treats such a line as a fault, which ends the connection.
+A line's maximum length depends on its first word, so an oversized message is refused before it has
+been read completely. A server answers an overlong line with an error, and skips the rest of the
+line. A client treats an overlong line as a fault, which ends the connection.
 
 The protocol has no HELLO and no CLOSE, so there are no states: each side may send anything at any
 time. Replies must have the order of their commands. The server ensures that, because it may have to
@@ -39,11 +39,15 @@ class V1Machine(Generic[Heard]):
         overrun: Callable[[bytes | bytearray], Heard],
         scratch: memoryview | None = None,
     ) -> None:
-        """`longest` returns a line's greatest length by its first bytes; `overrun` returns the
-        result for a line that is longer, or raises the `fault`. Machines of one thread can share a
-        `scratch` buffer."""
+        """Create a machine that decodes each line with `read`.
+
+        `longest` returns a line's maximum length, given its first bytes. For a longer line,
+        `overrun` either returns the event to report or raises an error, which becomes `fault`.
+        Machines in the same thread can share a `scratch` buffer.
+        """
         self.fault: RemoteProtocolError | None = None
-        """How the peer broke the protocol. Nothing is read after it."""
+        """The peer's violation of the protocol, or None. After a violation, nothing more is read.
+        """
         self._read = read
         self._longest = longest
         self._overrun = overrun
@@ -60,15 +64,17 @@ class V1Machine(Generic[Heard]):
         self._receive(bytes(data))
 
     def get_buffer(self) -> memoryview:
-        """Buffer for the next bytes; never empty. Call `buffer_updated` after writing into it."""
+        """Return a non-empty buffer for the next bytes. Call `buffer_updated` after writing
+        to it."""
         return self._scratch
 
     def buffer_updated(self, size: int) -> None:
-        """`size` bytes were written to the start of the buffer from `get_buffer`."""
+        """Process the `size` bytes that were written to the start of the buffer
+        from `get_buffer`."""
         self._receive(bytes(self._scratch[:size]))
 
     def events(self) -> list[Heard]:
-        """The lines decoded since the last call, oldest first."""
+        """Return the lines that were decoded since the last call, oldest first."""
         heard, self._heard = self._heard, []
         return heard
 
@@ -93,7 +99,8 @@ class V1Machine(Generic[Heard]):
         if self._skipping:
             return
         self._partial += data[start:]
-        # Checked by the bytes alone, so that the result does not depend on how they arrived.
+        # An incomplete line has the same limit as a complete one, so the result doesn't depend on
+        # how the stream was split into reads.
         if len(self._partial) > self._longest(self._partial):
             self._heard.append(self._overrun(self._partial))
             self._skipping = True

@@ -16,9 +16,10 @@ Words are separated by one space, and the last takes the rest of the line::
     register_public_key B64     Public key registered · Missing public key
     get_public_key CLIENT       Public key: B64 · Public key not found · Missing client ID
 
-Each may be answered with ``Error: …``; any other line with ``Unknown command``. Older
-clients say ``register_key [CLIENT] B64`` and ``get_key CLIENT``. After `consume` the server sends
-``Message: ID JSON`` for each message, between its replies. A `\\r` before the `\\n` is ignored.
+Any command may be answered with ``Error: …``. A line that is no command is answered with
+``Unknown command``. Older clients send ``register_key [CLIENT] B64`` and
+``get_key CLIENT``. After `consume`, the server sends ``Message: ID JSON`` for each message, between
+its replies. A `\\r` before the `\\n` is ignored.
 """
 
 from __future__ import annotations
@@ -163,7 +164,8 @@ class ErrorReply(msgspec.Struct, frozen=True):
 
     reason: str
     message_id: str | None = None
-    """Only set by the server. A client finds it at the end of the `reason`."""
+    """The id of the refused message, which only the server sets. In a decoded reply, the id is at
+    the end of `reason` instead."""
 
 
 class InvalidMessageReply(msgspec.Struct, frozen=True):

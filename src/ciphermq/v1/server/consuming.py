@@ -1,9 +1,9 @@
 """Delivers messages to a 1.x client, pushed or fetched, and removes them after its ack.
 
-The client identifies a message by its id alone, so this module maps ids to the deliveries that the
-client holds. The client acks each message once, and never one that it has seen before. So its
-deliveries have no timeout, and a redelivery costs no credit: otherwise unacked redeliveries would
-in time use up all its credit.
+A 1.x client identifies a message only by its id, so this module maps ids to the deliveries that the
+client holds. The client acks each message once, and never acks a message that it has seen before.
+So its deliveries have no timeout. A redelivery also costs no credit, because unacked redeliveries
+would otherwise use up all the credit in time.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ class V1Delivery(NamedTuple):
 
     tag: int
     consumer: int
-    """0 if it was fetched."""
+    """The number of the consumer that got the delivery, or 0 if it was fetched."""
     costs: bool
-    """Whether it used some of its consumer's credit."""
+    """Whether the delivery used up credit, which its ack must give back."""
     what: tuple[str, str, int]
-    """Identifies it among messages with the same id: queue, sender, time of publishing."""
+    """The queue, sender and publish time, which tell apart messages that have the same id."""
     number: int
-    """Counts the pushes on this connection."""
+    """The delivery's sequence number on this connection."""
 
 
 class V1ConsumerHandler:
-    """One connection's deliveries; the engine's `EngineSink` and `owner` for all of them."""
+    """Tracks one connection's deliveries. For the engine, it is their `EngineSink` and `owner`."""
 
     def __init__(
         self,
@@ -54,7 +54,11 @@ class V1ConsumerHandler:
         client: str,
         on_failure: Callable[..., None],
     ) -> None:
-        """`on_failure` is called when the engine ended something that the client relies on."""
+        """Start without consumers.
+
+        `on_failure` is called with an error when the client loses a consumer or its right to
+        consume.
+        """
         self._context = context
         self._connection = connection
         self._client = client
@@ -81,8 +85,11 @@ class V1ConsumerHandler:
 
     @property
     def writable(self) -> bool:
-        """Whether the client reads its messages. Credit limits its unacked messages, except
-        redeliveries, which cost none and have a limit here."""
+        """Whether the client can take more messages.
+
+        Credit normally limits the unacked messages. But redeliveries cost no credit, so their
+        number is limited here.
+        """
         if self._count >= limits.MAX_UNACKED_BATCHES and not self._full:
             self._full = True
             _log.warning(
@@ -100,7 +107,8 @@ class V1ConsumerHandler:
             self._connection.send(message)
 
     def cancelled(self, consumer: int, reason: str, code: str) -> None:
-        """End the connection, so that the client reconnects: 1.x can't report a cancel."""
+        """End the connection so that the client reconnects, because 1.x can't report a
+        cancellation."""
         if self.consumers.pop(consumer, None) is not None:
             self._on_failure(refusal(code, reason))
 
@@ -119,11 +127,15 @@ class V1ConsumerHandler:
         self._context.engine.release(self)
 
     def _message(self, delivery: Delivery) -> MessageReply | None:
-        """Record a delivery and return its reply; dead-letter it if it is invalid."""
+        """Record a delivery and return the reply that carries it.
+
+        An invalid message is dead-lettered, and None is returned.
+        """
         try:
             message_id, text = v1.stored_id(delivery.sealed)
         except BatchError as error:
-            # It was checked when it arrived, so another version must have accepted it.
+            # The message was checked when it arrived, so another version of the broker must have
+            # accepted it.
             _log.error(
                 "a stored message is not valid", batch_id=delivery.batch_id, reason=str(error)
             )
@@ -155,7 +167,7 @@ class V1ConsumerHandler:
     # --- commands ---------------------------------------------------------------------------
 
     async def consume(self, queue: str) -> None:
-        """Push the queue's messages, oldest first. Does nothing if they are pushed already."""
+        """Start pushing the queue's messages, oldest first, unless this connection already does."""
         context = self._context
         context.access.require(self._client, Action.CONSUME, context.queue(queue))
         if any(consumer.queue == queue for consumer in self.consumers.values()):
@@ -173,7 +185,7 @@ class V1ConsumerHandler:
             kind=V1_MESSAGES,
         )
         self.consumers[number] = ListedConsumer(queue, "")
-        await self.end_forbidden()  # the rules may have changed meanwhile
+        await self.end_forbidden()  # the access rules may have changed during the await
 
     async def end_forbidden(self) -> None:
         """End the connection if the client may not consume one of its queues any more."""
@@ -207,9 +219,11 @@ class V1ConsumerHandler:
         return FixedReply.NO_MESSAGES
 
     def ack(self, message_id: str) -> asyncio.Future[None] | None:
-        """Acknowledge all messages with this id that this connection holds. Returns a future for
-        their removal; None if there are none. Other connections' messages with the same id are not
-        affected."""
+        """Acknowledge all messages with this id that this connection holds.
+
+        Return a future for their removal, or None if there are none. Messages with the same id on
+        other connections are not affected.
+        """
         engine, last = self._context.engine, None
         found = self._held.pop(message_id, ())
         self._count -= len(found)
@@ -231,7 +245,11 @@ class V1ConsumerHandler:
         self._skipped.confirmed(self._pushed)
 
     def _redeliver_next(self, above: int, most: int) -> int | None:
-        """Redeliver the first unacked push in a range; see `V1SkippedMessages`."""
+        """Redeliver the first unacked push numbered after `above` and up to `most`.
+
+        Return its number, or None if there is none. `V1SkippedMessages` explains why this is
+        needed.
+        """
         pushed = (kept for mine in self._held.values() for kept in mine if kept.consumer)
         kept = min(
             (each for each in pushed if above < each.number <= most),
@@ -240,7 +258,8 @@ class V1ConsumerHandler:
         )
         if kept is None or self._ended:
             return None
-        # It returns to the head of its queue, and from there to this client.
+        # The nack returns the message to the head of its queue, from where it is pushed to this
+        # client again.
         outcome = self._context.engine.nack(
             self, kept.tag, None, requeue=True, reason="passed over", tried=False
         )

@@ -10,8 +10,10 @@ from ciphermq.server.broker.queues import StoredBatch
 
 
 class V1MessageIndex:
-    """The messages in all queues. Senders choose the ids, so several messages may have the same
-    one."""
+    """An index by id of the 1.x messages in all queues.
+
+    Senders choose the ids, so several messages may have the same id.
+    """
 
     def __init__(self) -> None:
         self._batches: dict[int, StoredBatch | list[StoredBatch]] = {}

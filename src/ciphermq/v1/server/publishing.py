@@ -13,8 +13,8 @@ def note_message(
 ) -> None:
     """Note a stored message of 1.x in the log and the catalog.
 
-    The catalog also gets each `duplicate`, since a broker that was killed may have stored the
-    message without noting it.
+    The catalog is also told about a `duplicate`, because a killed broker may have stored the
+    message without recording it.
     """
     if not duplicate:
         context.message_log.note(

@@ -1,10 +1,12 @@
 """The session of a CipherMQ 1.x client: runs its commands, and replies in order.
 
-A publish or an ack does not wait until the one before it is durable, so that pipelined ones share a
-write. Any other command must finish before the next begins, which may depend on it.
+A publish or an ack starts without waiting for the previous one to become durable, so that pipelined
+commands share a disk write. Any other command must finish before the next command begins, because
+the next may depend on it.
 
-A sender takes any line but ``ACK`` for a refusal of its oldest publish. So a publish that may be
-stored, but is not known to be, gets no reply: the connection ends, and the sender sends it again.
+A 1.x sender takes any line other than ``ACK`` as a refusal of its oldest publish. So if the broker
+doesn't know whether a publish was stored, it sends no reply. It closes the connection instead, and
+the sender resends the message.
 """
 
 from __future__ import annotations
@@ -75,14 +77,15 @@ class PendingReply:
     def __init__(self) -> None:
         self.replies: tuple[Reply, ...] | None = None
         self.first: asyncio.Future[None] | None = None
-        """Set by a caller that waits until this is the next reply."""
+        """A future that `wait_until_next` waits on. It is resolved when all earlier replies are
+        sent."""
 
 
 class ReplyQueue:
     """The outstanding replies of one connection."""
 
     def __init__(self, send: Callable[[Reply], None], on_fewer: Callable[[], None]) -> None:
-        """`on_fewer` is called whenever replies were sent."""
+        """Send replies with `send`, and call `on_fewer` whenever the queue has become shorter."""
         self._send = send
         self._on_fewer = on_fewer
         self._owed: deque[PendingReply] = deque()
@@ -149,7 +152,7 @@ class V1Session:
         return not (self._commands or len(self._replies))
 
     def describe(self) -> dict[str, Any]:
-        """The connection's row in a listing."""
+        """Return the connection's row for a listing of connections."""
         return {
             "client": self.client,
             "peer": self.connection.peer,
@@ -169,8 +172,9 @@ class V1Session:
             self._read_pause.hold(_COMMANDS)
 
     def _start_commands(self) -> None:
-        """Begin the commands that can begin now."""
-        if self._starting:  # called by a reply within the loop below
+        """Start waiting commands, until one must finish first or too many replies
+        are outstanding."""
+        if self._starting:  # a reply sent from the loop below has re-entered this method
             return
         self._starting = True
         commands = self._commands
@@ -203,7 +207,8 @@ class V1Session:
             replies = await self._do_command(command, pending)
         except Exception as error:  # noqa: BLE001  (the client waits for a reply in any case)
             replies = (self._failed(error),)
-        # Not in the task's callback: a message pushed now must come after this reply.
+        # Send the reply here, not in the task's done callback. That runs later, and a pushed
+        # message could overtake the reply.
         self._replies.settle(pending, *replies)
 
     def _on_command_done(self, task: asyncio.Task[None]) -> None:
@@ -229,7 +234,8 @@ class V1Session:
             case protocol.V1PublishBatch(exchange, key, data):
                 return await self._publish_batch(exchange, key, data)
             case protocol.V1Consume(queue):
-                # A client may have the right to consume a queue, but not to make one.
+                # Declare the queue only if it is missing. A client may have the right to consume a
+                # queue, but not to declare it.
                 if context.engine.queue(queue) is None:
                     await self._declare(queue)
                 # All earlier replies must be sent before the first pushed message.
@@ -237,7 +243,8 @@ class V1Session:
                 await self.consuming.consume(queue)
                 return (FixedReply.SUBSCRIBED,)
             case protocol.V1Fetch(queue):
-                # Earlier publishes are durable then, and can be fetched.
+                # Wait for the earlier replies, so that earlier publishes are durable and can be
+                # fetched.
                 await self._replies.wait_until_next(pending)
                 return (await self.consuming.fetch(queue),)
             case protocol.V1Resend(message_id):
@@ -301,7 +308,8 @@ class V1Session:
         try:
             before = await v1_catalog(context.catalog).get_v1_key(client)
         except CatalogError as error:
-            # It was stored with another `aes_key`; its owner registers it again.
+            # The former key was stored with another `aes_key`. Its owner is registering again, so
+            # replace it.
             _log.warning("the former 1.x key is replaced", client=client, reason=str(error))
             before = None
         if before != key:
@@ -320,7 +328,11 @@ class V1Session:
     def _publish(
         self, exchange: str, key: str, data: bytes, pending: PendingReply, number: int = 0
     ) -> None:
-        """Publish one message. In a batch it has a `number`, which errors name if it has no id."""
+        """Publish one message.
+
+        `number` is its position in a batch, or 0 outside a batch. An error names that position if
+        the message can't be parsed.
+        """
         context = self._context
         context.counters.add("publishes")
         try:
@@ -360,7 +372,7 @@ class V1Session:
         named: str | None,
         outcome: asyncio.Future[Published],
     ) -> None:
-        """The engine has stored or refused a message, or failed."""
+        """Answer a publish, once the engine has stored or refused the message, or has failed."""
         error = failure(outcome)
         if error is not None:
             if isinstance(error, Refused) and not outcome.cancelled():
@@ -384,8 +396,10 @@ class V1Session:
         self._replies.settle(pending, reply)
 
     async def _publish_batch(self, exchange: str, key: str, data: bytes) -> tuple[Reply, ...]:
-        """Publish each message with a reply of its own. The batch itself has no reply, unless it is
-        invalid."""
+        """Publish the messages of a batch, each with its own reply.
+
+        The batch itself gets a reply only if it is invalid.
+        """
         try:
             messages = v1.split(data)
         except BatchError as error:
@@ -444,7 +458,7 @@ class V1Session:
     ) -> Reply:
         """Return the reply to a resend of a message that this server doesn't have.
 
-        `waits`: the reply if the message is known and not acknowledged.
+        `waits` is the reply to use if the catalog shows the message as unacknowledged.
         """
         row = await v1_catalog(self._context.catalog).trace_message(message_id)
         if row is None:
@@ -478,14 +492,19 @@ class V1Session:
     # --- the end ----------------------------------------------------------------------------
 
     def drain(self, reason: str) -> None:
-        """The server is stopping: accept no more publishes, deliver nothing more, finish the
-        rest."""
+        """Refuse new publishes and stop delivering, because the server is stopping.
+
+        Other commands are still completed.
+        """
         del reason
         self._stopping = self.consuming.stopping = True
 
     def disconnect(self, error: CipherMQError) -> None:
-        """The client's certificate is no longer valid: send the error as one line, unless it would
-        pass for an outstanding reply, and end. Further and waiting commands are ignored."""
+        """End the connection because the client's certificate is no longer valid.
+
+        The error is sent as a line, unless the client would mistake it for the reply to an
+        outstanding command. Waiting and later commands are ignored.
+        """
         self._commands.clear()
         self.consuming.end()
         if not len(self._replies):

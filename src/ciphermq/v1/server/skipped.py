@@ -1,15 +1,16 @@
-"""Redelivers what a receiver of 1.4.0 has discarded.
+"""Redelivers the messages that a 1.4.0 receiver has discarded.
 
-Receivers of 1.4.0 ack a message and then read until they find the confirmation, discarding all
-messages pushed in between. Such a receiver would take one message of a backlog and then wait for
-ever. Nothing in the protocol distinguishes it from later receivers, which ack as they read; only
-its behaviour does: it is silent after a confirmation, although more messages were pushed. Then
-the next message is delivered again, and the answer decides:
+A 1.4.0 receiver acks a message and then reads until it finds the confirmation, discarding all
+messages that were pushed in between. So it would take one message of a backlog and then wait for
+ever. Later receivers ack every message that they read. The protocol doesn't reveal the version, so
+the broker watches the behaviour: a 1.4.0 receiver falls silent after a confirmation, although more
+messages were pushed. The broker then redelivers the next message, and the receiver's answer
+decides:
 
-- an ack at once: the receiver had discarded this message, and all that were pushed with it. They
-  are delivered again too, each as soon as the one before it is confirmed;
-- an ack later, or one for another message, or before the last one was confirmed: the receiver
-  reads all messages. Nothing more is delivered again on this connection.
+- If it acks that message at once, it had discarded the message and all that were pushed with it.
+  These are redelivered too, each as soon as the previous one is confirmed.
+- If it acks late, acks another message, or acks before its last ack was confirmed, it reads all
+  messages. Nothing more is redelivered on this connection.
 """
 
 from __future__ import annotations
@@ -21,34 +22,42 @@ from typing import Final
 SILENCE: Final = 2.0
 """Seconds without an ack after which a receiver may have discarded messages."""
 PROMPT: Final = 1.0
-"""Seconds within which a receiver of 1.4.0 acks a discarded message: it needs milliseconds."""
+"""Seconds within which a 1.4.0 receiver acks a redelivered message. It needs only milliseconds."""
 
 
 class V1SkippedMessages:
-    """Finds the messages that a receiver of 1.4.0 has discarded on one connection. Messages are
-    numbered by their push."""
+    """Finds the messages that a 1.4.0 receiver has discarded on one connection.
+
+    Messages are numbered in the order in which they were pushed.
+    """
 
     def __init__(self, next_after: Callable[[int, int], int | None]) -> None:
-        """`next_after` delivers again the first unacked message with a number above the first
-        argument and up to the second, and returns its number; None if there is none."""
+        """Start watching a connection.
+
+        ``next_after(above, most)`` must redeliver the first unacked message numbered after `above`
+        and up to `most`. It returns that message's number, or None if there is none.
+        """
         self._next_after = next_after
         self._reads_all = False
-        """Whether the receiver reads all messages; then this stays so."""
+        """Whether the receiver has proved that it reads all messages. Once true, this stays true.
+        """
         self._discards = False
-        """Whether the receiver discards messages, until it shows otherwise."""
+        """Whether the receiver is assumed to discard messages, until it proves otherwise."""
         self._read = 0
-        """The last message that the client has acked, or that was delivered again."""
+        """The number of the last message that the client has acked, or that was redelivered."""
         self._at_risk = 0
-        """The last message pushed before the last confirmation."""
+        """The number of the last message pushed before the latest confirmation. The receiver may
+        have discarded the messages up to this one."""
         self._waits = False
         """Whether a confirmation is outstanding."""
         self._redelivered_at: float | None = None
-        """When an unacked message was delivered again."""
+        """When the latest redelivery was made, or None if an ack has come since."""
         self._heard_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def acked(self, number: int | None) -> None:
-        """The client acks the message with this number; None: one that it does not hold."""
+        """Record an ack of the message `number`, which is None if the client doesn't hold the
+        message."""
         if self._reads_all:
             return
         now = asyncio.get_running_loop().time()
@@ -67,7 +76,7 @@ class V1SkippedMessages:
             self.end()
 
     def confirmed(self, pushed: int) -> None:
-        """An ack has been confirmed; `pushed` is the newest message's number."""
+        """Record that an ack was confirmed. `pushed` is the number of the newest pushed message."""
         if self._reads_all:
             return
         self._at_risk, self._waits = pushed, False
@@ -93,7 +102,8 @@ class V1SkippedMessages:
         elif self._redelivered_at is not None and not self._discards:
             self._reads_all = True
         else:
-            # A message that can't be read is never acked, and must not hold up the others.
+            # A message that the receiver can't decrypt is never acked. Move on, so that it doesn't
+            # hold up the others.
             self._redeliver_next()
 
     def _redeliver_next(self) -> None:
