@@ -157,6 +157,6 @@ class ExpiryWatch:
         command = "ca crl" if crl.grace_days is None else "ca renew"
         remedy = f"run `ciphermq {command}` where the CA is"
         if self._exported:
-            remedy += ", then copy its crl.pem to the keys, or run `ciphermq keys export` there"
+            remedy += ", and copy its crl.pem into the folder of `ciphermq keys export`"
         title = f"CRL {crl.number}"
         return Expiry("revocation_list", crl.issuer_id, title, end_ms, notice_ms, remedy)
