@@ -123,7 +123,8 @@ def _mark_in_sqlite(raw: sqlite3.Connection, transaction: object = None) -> Send
 def _mark_in_django(db: Any) -> SendMark:
     db.validate_no_broken_transaction()
     if db.get_autocommit() or django_transactions.would_autocommit(db):
-        raise _autocommit("send inside `with transaction.atomic():`, or set ATOMIC_REQUESTS")
+        setting = "" if db.vendor == "sqlite" else ", or set ATOMIC_REQUESTS"
+        raise _autocommit(f"send inside `with transaction.atomic():`{setting}")
     if db.vendor == "sqlite":
         return _mark_in_sqlite(sqlite_connection(db))
     counted = db.queries_log  # by `assertNumQueries`
