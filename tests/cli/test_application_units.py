@@ -154,7 +154,8 @@ def test_on_one_server_each_user_reads_only_its_own_key(top: Path, capsys: Captu
         "bin": top / "home/identities/shop/key.pem",
         "root": top / "home/ca/ca.key",
     }
-    programs = {"daemon": f"--config {top}/home/server/config.toml", "nobody": "billing"}
+    config = top / "home/server/config.toml"
+    programs = {"daemon": f"--config {config}", "nobody": "billing"}
     for user, words in (programs | {"bin": "shop"}).items():
         assert install(top, words, user) == 0
         run_printed_steps(capsys)

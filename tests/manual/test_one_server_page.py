@@ -30,7 +30,7 @@ class Server(Machines):
     """One machine, whose directories are below `root`. This installation stands for its venv."""
 
     def local(self, text: str) -> str:
-        return re.sub(r"/var/lib/|/root/", f"{self.root}/", text)
+        return re.sub(r"/var/lib/|~/", f"{self.root}/", text)
 
     def do(self, command: str) -> None:
         match shlex.split(self.local(command)):
