@@ -12,6 +12,8 @@ from ciphermq.client.receiving.consuming.consumer import QueueSubscription
 from support.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 TASKS = (
     "client.connection.reconnect:ReconnectingConnection._keep_connected",
     "client.maintenance:Maintenance._follow_changes",

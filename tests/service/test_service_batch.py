@@ -25,6 +25,8 @@ from support.service_processes import started
 from support.services import Order, bill, billing_service, dead_letters, invoices, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 MAIN = ("sqlite", "url", "url async")
 SHARING = [each for each in STACKS if "psycopg2" not in each]
 KEYS = pytest.mark.parametrize("key", [None, lambda it: int(it) % 2], ids=["unkeyed", "keyed"])

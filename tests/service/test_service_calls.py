@@ -22,6 +22,8 @@ from ciphermq.service.postgres.database import PostgresDatabase
 from support.services import Order, bill, billing_service, count_of, dead_letters, invoices, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 FAILED = 'failed_attempts_total{queue="billing"}'
 
 

@@ -21,6 +21,8 @@ from support.services import count_of, place
 from support.tenancy import tenant_on
 from support.waiting import until, until_async
 
+pytestmark = pytest.mark.extended
+
 # The reference has these figures.
 KEPT = 2
 LEAST = 3

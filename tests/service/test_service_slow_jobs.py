@@ -18,6 +18,8 @@ from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
 from support.services import Order, bill, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "background-job.md"
 
 

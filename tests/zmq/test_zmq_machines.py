@@ -418,7 +418,7 @@ def test_no_program_is_shown_what_is_no_message(certificates: Certificates, bloc
     assert "protocol" in str(net.ends[0][1])
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_empty_messages_can_not_fill_the_memory(certificates: Certificates) -> None:
     net = Network(certificates)
     net.dealer.send([b"first"])
@@ -432,7 +432,7 @@ def test_empty_messages_can_not_fill_the_memory(certificates: Certificates) -> N
     assert "too many" in str(net.ends[0][1])
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_as_many_empty_messages_as_can_wait_are_sent(certificates: Certificates) -> None:
     net = Network(certificates)
     sent = 0
