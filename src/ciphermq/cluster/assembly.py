@@ -1,7 +1,7 @@
 """Builds a server's parts for a cluster from its settings.
 
-Modules that use AMQP are imported after `cluster_options`, which names the package if it is
-missing. A server that only shares CRLs works without that package.
+Modules that use AMQP are imported only after a call of `cluster_options`, which raises a clear
+error if the AMQP package is missing. A server that only shares CRLs works without that package.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ class ClusterAssembly:
         limits: BrokerLimits,
         note: MoveNote | None,
     ) -> EngineParts:
-        """Build the configured engine, and the move to it if `note` has one under way."""
+        """Build the configured engine, and also the move to that engine if `note` shows one under
+        way."""
         section = settings.engine
         pending = note if note and note.under_way and note.target == section.kind else None
         move = None
@@ -72,7 +73,8 @@ class ClusterAssembly:
         return EngineParts(engine, monitor, move, health=engine)
 
     def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:
-        """Return what shares CRLs with the other servers of this catalog."""
+        """Return a factory for the object that shares CRLs with the other servers of
+        this catalog."""
         return partial(SharedCrls, PostgresCrls(catalog.pool))
 
     async def check_config(self, section: EngineSection) -> PolicyCheck:
@@ -83,7 +85,9 @@ class ClusterAssembly:
         from ciphermq.cluster.engine.policies import read_hazards
 
         api = configured_api(section)
-        if api is None:  # no warning, since `--strict` must go on accepting such a configuration
+        # Return no warning here, because `--strict` must keep accepting a configuration without the
+        # management API.
+        if api is None:
             return PolicyCheck(False, POLICIES_NOT_CHECKED, [])
         try:
             warnings = [str(each) for each in await read_hazards(api)]
@@ -116,7 +120,7 @@ EXTENSION: Final[ClusterExtension] = ClusterAssembly()
 
 
 def cluster_options(section: EngineSection) -> ClusterOptions:
-    """Return where the configured cluster is, and how to log in."""
+    """Return the configured cluster's addresses and credentials."""
     with needing(RABBITMQ_ENGINE):
         from ciphermq.cluster.engine import ClusterOptions
     try:
@@ -172,7 +176,8 @@ def _move_to_journal(
 
 
 async def _batches_in_cluster(settings: ServerSettings) -> int:
-    """Return how many batches are in the cluster that the configuration still names."""
+    """Return how many batches are left in the cluster that the configuration still names,
+    if any."""
     if not settings.engine.addresses or settings.database is None:
         return 0
     options = cluster_options(settings.engine)

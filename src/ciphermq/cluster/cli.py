@@ -87,7 +87,10 @@ def move(
 
 
 def _must_ask_again(note: MoveNote | None, *, absent: bool) -> bool:
-    """Whether a move needs the checks and a new request; `absent`: whether no server runs."""
+    """Return whether a pending move must be checked and requested again.
+
+    `absent` says that no server is running.
+    """
     from ciphermq.server.storage.move_note import MoveStep
 
     if note is None or note.interrupted or note.step in {MoveStep.ASKED, MoveStep.REFUSED}:
@@ -177,7 +180,7 @@ def _show_status(note: MoveNote | None, *, absent: bool, as_json: bool, vhost: s
 
 
 def _not_reversed(note: MoveNote) -> str:
-    """Return why the note is that of a move in the other direction."""
+    """Explain why the move file shows a move in the opposite direction to the requested one."""
     if not note.not_turned:
         return f'another command has asked for a move to engine.kind = "{note.target}"'
     return (
@@ -187,7 +190,7 @@ def _not_reversed(note: MoveNote) -> str:
 
 
 def _without_server(note: MoveNote) -> str:
-    """Return what becomes of a move that is under way while no server runs."""
+    """Explain what will happen to a move that is under way while no server is running."""
     when = f'when the server is started with engine.kind = "{note.target}"'
     if note.begins:
         return f"no server runs: the move begins {when}"
@@ -200,7 +203,10 @@ def _moved(note: MoveNote) -> str:
 
 
 def _show(note: MoveNote | None, *, as_json: bool, vhost: str | None = None) -> None:
-    """Show how far a move is; `vhost`: where a move back has left queues, if it has."""
+    """Print a move's progress.
+
+    After a completed move back to the journal, also explain the queues that are left in `vhost`.
+    """
     import msgspec
 
     if as_json:
@@ -213,7 +219,7 @@ def _show(note: MoveNote | None, *, as_json: bool, vhost: str | None = None) -> 
 
 
 def _leftovers(vhost: str) -> str:
-    """Return what an operator does with the queues that a move back leaves."""
+    """Return instructions for the queues that a move back to the journal leaves in RabbitMQ."""
     from ciphermq.cluster.move.rabbitmqctl import delete_command, list_command
 
     return (
@@ -225,7 +231,7 @@ def _leftovers(vhost: str) -> str:
 
 
 def describe(note: MoveNote) -> str:
-    """Return how far a move is, as a sentence."""
+    """Describe a move's progress in one sentence."""
     from ciphermq.server.storage.move_note import MoveStep
 
     match note.step:

@@ -1,12 +1,13 @@
 """Shares the newest CRLs with the other servers of the same database.
 
-Each server compares, for each CA that it trusts, the database's CRL with its own. It adopts a newer
-one. It overwrites an older one, and anything that is not a CRL of that CA. So the database only
-carries CRLs and decides nothing: a row that was damaged, deleted or restored from a backup is
-repaired at the next comparison.
+For each CA that it trusts, a server compares the database's CRL with its own. If the stored CRL is
+newer, the server adopts it. If the stored CRL is older, or is not a CRL of that CA at all, the
+server overwrites it. So the database only carries CRLs and decides nothing: a row that was damaged,
+deleted or restored from a backup is repaired at the next comparison.
 
-Each other CRL that `crl_merge` keeps has a further row, so that it doesn't displace the valid one.
-Older servers read only the first of those, which therefore holds the newest.
+`crl_merge` may keep further CRLs beside the one in use. Each of them gets an extra row, so that it
+doesn't displace the CRL in use. Older servers read only the first extra row, so that row holds the
+newest of these CRLs.
 """
 
 from __future__ import annotations
@@ -32,22 +33,23 @@ SHARED_CRL_POLL: Final = 1.0  # limit
 statement, which returns no row while nothing changes."""
 
 _FURTHER_ROWS: Final = 8
-"""For each CA. A CRL needs one only while it revokes something that no newer one does."""
+"""The number of extra rows for each CA. A CRL needs an extra row only while it revokes a
+certificate that no newer CRL revokes."""
 
 _log = get_logger("server")
 
 
 class _CheckedRow(NamedTuple):
-    """A CA's row when it was last read."""
+    """One of a CA's rows, as it was when it was last read."""
 
     key: bytes
     digest: bytes = b""
     crl: RevocationList | None = None
-    """None if the row holds no CRL of this CA."""
+    """The verified CRL, or None if the row holds no CRL of this CA."""
 
 
 class SharedCrls:
-    """Keeps a server's CRLs and the database's at the newest of both."""
+    """Synchronises a server's CRLs with the database's, so that both have the newest."""
 
     def __init__(
         self,
@@ -56,19 +58,20 @@ class SharedCrls:
         now_ms: Callable[[], int],
         changed: Callable[[], Awaitable[None]],
     ) -> None:
-        """`changed` is called when a newer CRL is in use."""
+        """Prepare the comparison. `changed` is awaited whenever a newer CRL has been adopted."""
         self._table = table
         self._tls = tls
         self._now_ms = now_ms
         self._changed = changed
         self._rows: dict[x509.Certificate, list[_CheckedRow]] = {}
-        """For each CA, the row of the CRL in use, and then the further rows."""
+        """For each CA, the row for the CRL in use, followed by the extra rows."""
         self._failing = False
 
     async def watch(self) -> None:
         """Compare every `SHARED_CRL_POLL` seconds, until cancelled."""
         task = asyncio.current_task()
-        # If a connection breaks while it is cancelled, the pool raises that error instead.
+        # If a connection breaks during a cancellation, the pool raises that error in place of
+        # `CancelledError`, and `compare` swallows it. So check for cancellation here.
         while task is not None and not task.cancelling():
             await asyncio.sleep(SHARED_CRL_POLL)
             await self.compare()
@@ -76,7 +79,8 @@ class SharedCrls:
     async def compare(self) -> None:
         """Adopt the database's newer CRLs, and store this server's. Failures are only logged."""
         try:
-            await self._tls.cache_crls()  # also while the database is down
+            # First, so that it happens even while the database is down.
+            await self._tls.cache_crls()
             await self._read()
             rows = [row for each in self._rows.values() for row in each]
             if await self._tls.adopt(row.crl for row in rows if row.crl):
@@ -118,7 +122,8 @@ class SharedCrls:
             first, *further = self._rows[own.issuer]
             replaces = self._current(own) and self._replaces(own, first.crl)
             in_first = own.parts[0] if replaces else first.crl
-            # The further rows first: one of them may be for the CRL that is about to be replaced.
+            # Write the extra rows first. One of them may have to save the CRL that is about to be
+            # replaced in the first row.
             unshared += await self._write_further(further, own.parts, in_first)
             if replaces:
                 await self._table.replace(first.key, first.digest, own.der)
@@ -131,7 +136,10 @@ class SharedCrls:
         parts: Sequence[RevocationList],
         in_first: RevocationList | None,
     ) -> int:
-        """Store those of `parts` that add to the first row; return how many have found no row."""
+        """Store in the extra `rows` the CRLs of `parts` that add something to the CRL `in_first`.
+
+        Return how many of them found no free row.
+        """
         kept = crl_merge.without_redundant([*parts, in_first] if in_first else parts)
         wanted = {crl.der: crl for crl in kept if in_first is None or crl.der != in_first.der}
         if not wanted:
@@ -150,12 +158,12 @@ class SharedCrls:
         return max(0, len(missing) - len(free))
 
     def _replaces(self, own: RevocationList, there: RevocationList | None) -> bool:
-        """Whether the CRL in use belongs into a row that holds `there`."""
+        """Return whether our CRL `own` should replace the stored CRL `there`."""
         if there is None:
             return True
         now_ms = self._now_ms()
         if there.is_postdated(now_ms) and there.number >= own.number:
-            return False  # this machine's clock may be wrong
+            return False  # the stored CRL may only look postdated because our clock is wrong
         return crl_merge.merge((), [there, own], now_ms)[0].der != there.der
 
     def _current(self, crl: RevocationList) -> bool:
@@ -167,7 +175,11 @@ class SharedCrls:
 
 
 def _row_keys(ca: x509.Certificate) -> list[bytes]:
-    """Identify a CA's rows by its name and key, which stay when its certificate is issued again."""
+    """Return the keys of a CA's rows.
+
+    They derive from the CA's name and public key, which stay the same when its certificate is
+    reissued.
+    """
     key = ca.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     keys = [sha256(ca.subject.public_bytes() + key).digest()]
     for _ in range(_FURTHER_ROWS):

@@ -1,7 +1,8 @@
-"""The newest CRL of each CA in PostgreSQL, where several servers share it.
+"""Stores the newest CRL of each CA in PostgreSQL, where several servers share it.
 
-Nothing here is verified, and a row has no CRL number: a forged high one would keep real CRLs out.
-The caller verifies a row's CRL, and replaces it if it is invalid or old.
+This module verifies nothing. A row doesn't store the CRL's number either, because a forged high
+number would keep real CRLs out. The caller verifies a row's CRL, and replaces it if it is invalid
+or old.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ _TABLE: Final = """
         der bytea NOT NULL
     )
 """
-# A value that is too large for a CRL is neither hashed nor sent.
+# A value that is too large to be a CRL is treated as empty, so the database neither hashes nor
+# sends it.
 _FITS: Final = f"octet_length(r.der) <= {limits.MAX_CRL}"
 _DIGEST: Final = f"CASE WHEN {_FITS} THEN sha256(r.der) ELSE sha256('') END"
 _CHANGED: Final = f"""
@@ -44,18 +46,19 @@ class StoredCrl(NamedTuple):
     digest: bytes
     """SHA-256 of `der`."""
     der: bytes
-    """Empty if there is no row, or if the row holds more than `limits.MAX_CRL` bytes."""
+    """The CRL. It is empty if there is no row, or if the row holds more than `limits.MAX_CRL`
+    bytes."""
 
 
 class PostgresCrls:
     """One row for each CA. Every method raises `CatalogError` if the database fails."""
 
     def __init__(self, pool: PostgresPool) -> None:
-        """`pool` is the catalog's; the catalog starts and stops it."""
+        """Use the catalog's connection `pool`, which the catalog starts and stops."""
         self._pool = pool
 
     async def changed(self, known: Mapping[bytes, bytes]) -> dict[bytes, StoredCrl]:
-        """Return the rows of the CAs in `known` whose digest is not the one given there.
+        """Return the rows that have changed. `known` maps each CA to the digest last seen for it.
 
         Creates the table if it is missing.
         """
@@ -82,6 +85,6 @@ class PostgresCrls:
 
 async def _create(connection: Any) -> None:
     async with connection.transaction():
-        # Wait for another server that does the same.
+        # The lock makes servers that start together create the table one after the other.
         await connection.execute("SELECT pg_advisory_xact_lock($1)", schema.LOCK)
         await connection.execute(_TABLE)

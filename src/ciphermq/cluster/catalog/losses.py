@@ -1,4 +1,4 @@
-"""The id of the last loss of a queue in RabbitMQ, which all servers share."""
+"""Stores an id for the most recent loss of a RabbitMQ queue, where all servers can read it."""
 
 from __future__ import annotations
 
@@ -21,17 +21,20 @@ _READ: Final = "SELECT id FROM ciphermq_last_loss"
 
 
 class PostgresLosses:
-    """Every method raises `CatalogError` if the database fails."""
+    """The row with the last loss's id. Every method raises `CatalogError` if the database fails."""
 
     def __init__(self, pool: PostgresPool) -> None:
         self._pool = pool
 
     async def add(self) -> None:
-        """Record a loss. Its id is random: a restored database would repeat a count."""
+        """Record a loss under a new id.
+
+        The id is random, because a counter would repeat old values after the database is restored.
+        """
         loss_id = chance.ids.randbytes(8).hex()
         await self._pool.ask(lambda connection: connection.execute(_STORE, loss_id))
 
     async def last(self) -> str:
-        """Return the id of the last loss; empty if there was none."""
+        """Return the id of the last loss, or "" if there was none."""
         found = await self._pool.ask(lambda each: each.fetchval(_READ))
         return str(found or "")

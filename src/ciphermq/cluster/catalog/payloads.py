@@ -1,13 +1,15 @@
-"""Large payloads in PostgreSQL, where several servers share them.
+"""Stores large payloads in PostgreSQL, where several servers share them.
 
-A payload is named after the queue into which its sender publishes the chunks. Three tables hold
-it: a row for the payload, one for each chunk (tables and columns call it a piece), and one for each
-place of its manifest. A place is a queue and the time at which the manifest entered it, so a
-manifest that returns to a queue has a new place.
+A large payload is sent as many chunks, followed by a manifest, the small message that goes through
+the queues. A payload is named after the queue into which its sender publishes the chunks. Three
+tables hold it: one has a row for the payload, one a row for each chunk (called a piece there), and
+one a row for each *place* of its manifest. A place is a queue together with the time at which the
+manifest entered it. So a manifest that returns to a queue gets a new place.
 
-A place is settled when the manifest is acknowledged or has moved on. When all are, the chunks are
-deleted. The payload's own row stays for some days. It lets servers detect duplicates: a manifest
-that RabbitMQ redelivers although it was acknowledged, or one that a sender sends again.
+A place is settled when the manifest is acknowledged there or has moved to another queue. When all
+places are settled, the chunks are deleted. The payload's own row stays for some days, so that
+servers can detect duplicates: a manifest that RabbitMQ redelivers although it was acknowledged, or
+one that a sender resends.
 """
 
 from __future__ import annotations
@@ -133,22 +135,23 @@ _REMOVE_OLD: Final = """
 """
 
 _CHUNKS_PER_DELETE: Final = 32
-"""One statement deletes about as many MiB."""
+"""Chunks that one statement deletes. Each chunk has about 1 MiB."""
 
 
 class PayloadState(IntEnum):
     """A payload's state. The numbers are stored, and the statements above use them."""
 
     OPEN = 0
-    """Its sender adds chunks, or publishes its manifest."""
+    """The sender is still adding chunks, or is publishing the manifest."""
     MOVING = 1
-    """Another engine still has its manifest or some of its chunks."""
+    """A move between engines is under way, and the other engine still has the manifest or some
+    chunks."""
     PUBLISHED = 2
-    """Its manifest is confirmed."""
+    """RabbitMQ has confirmed the manifest."""
     ENDED = 3
-    """No queue has its manifest any more."""
+    """No queue holds the manifest any more."""
     DELETED = 4
-    """It was deleted or abandoned; its chunks and its row are still to be removed."""
+    """The payload was deleted or abandoned. Its chunks and its row have yet to be removed."""
 
 
 class SharedPayload(NamedTuple):
@@ -158,7 +161,8 @@ class SharedPayload(NamedTuple):
     state: int
     chunks: int
     size: int
-    """The sealed bytes of its chunks; 0 once an ended payload's chunks are deleted."""
+    """The total sealed size of the chunks in bytes, or 0 once an ended payload's chunks are
+    deleted."""
 
 
 class PostgresPayloads:
@@ -179,7 +183,7 @@ class PostgresPayloads:
     ) -> SharedPayload:
         """Add a payload unless it exists, and return it.
 
-        A `MOVING` payload replaces one of the same name that has ended.
+        If `state` is `MOVING`, the new payload replaces an ended payload of the same name.
         """
         last = PayloadState.PUBLISHED if state == PayloadState.MOVING else PayloadState.ENDED
         while True:
@@ -206,7 +210,7 @@ class PostgresPayloads:
         return [SharedPayload(*row) for row in rows]
 
     async def totals(self) -> tuple[int, int]:
-        """Return the number of live payloads, and their sealed bytes."""
+        """Return the number of payloads that have not ended, and their total sealed bytes."""
         count, size = await self._pool.ask(lambda each: each.fetchrow(_TOTALS))
         return int(count), int(size)
 
@@ -220,7 +224,10 @@ class PostgresPayloads:
         max_bytes: int,
         state: PayloadState = PayloadState.OPEN,
     ) -> bool:
-        """Store a chunk if it is the next one and fits in `max_bytes`; return whether it was."""
+        """Store a chunk if it is the next one and keeps the payload within `max_bytes`.
+
+        Return whether the chunk was stored.
+        """
         values = (name, number, len(sealed), now_ms, int(state), max_bytes, sealed)
         async with self._large:
             return bool(await self._pool.ask(lambda each: each.fetchval(_STORE, *values)))
@@ -253,17 +260,19 @@ class PostgresPayloads:
     async def place_manifest(
         self, name: str, queues: list[str], now_ms: int
     ) -> SharedPayload | None:
-        """Record the queues to which the manifest is about to go, if its payload is `OPEN`.
+        """Record the queues to which the manifest is about to be published, if the payload is
+        `OPEN`.
 
-        Returns the payload as it was, or None if there is none.
+        Returns the payload's row from before the change, or None if there is no such payload.
         """
 
         async def place_manifest(connection: Any) -> SharedPayload | None:
             async with connection.transaction():
                 found = _payload(await connection.fetchrow(_LOCK, name))
                 if found is not None and found.state == PayloadState.OPEN:
-                    # Drop the places of an earlier attempt: the exchange may have other queues by
-                    # now. If its manifest became a dead letter, that place has a time and stays.
+                    # Drop the places of an earlier attempt, because the exchange may have other
+                    # queues by now. If that attempt's manifest became a dead letter, its place has
+                    # a time and is kept.
                     await connection.execute(_FORGET_PLACES, name)
                     await connection.execute(_PLACE, name, queues, 0)
                     await connection.execute(_SET_STATE, name, 0, 0, now_ms)
@@ -298,7 +307,8 @@ class PostgresPayloads:
         *,
         moved_to: tuple[str, int] | None = None,
     ) -> None:
-        """Record that the manifest has left a place, perhaps for another one."""
+        """Record that the manifest has left a place, and has gone to the place `moved_to`
+        if given."""
 
         async def settle(connection: Any) -> None:
             async with connection.transaction():
@@ -323,14 +333,16 @@ class PostgresPayloads:
         await self._pool.ask(place)
 
     async def hold(self, name: str, now_ms: int) -> None:
-        """Keep a published payload from ending: it is `MOVING` until `manifest_confirmed`."""
+        """Keep a published payload from ending, by marking it `MOVING`
+        until `manifest_confirmed`."""
         published, moving = int(PayloadState.PUBLISHED), int(PayloadState.MOVING)
         await self._pool.ask(lambda each: each.execute(_SET_STATE, name, published, moving, now_ms))
 
     async def place_moved(self, name: str, queue: str, placed_ms: int) -> None:
         """Record the place of a manifest that comes from another engine.
 
-        The place may be settled already, because the manifest once left it for that engine.
+        The place may already exist as settled, if the manifest once moved from there to the other
+        engine. It is then marked unsettled again.
         """
         await self._pool.ask(lambda each: each.execute(_PLACE_AGAIN, name, queue, placed_ms))
 
@@ -347,15 +359,16 @@ class PostgresPayloads:
     async def abandon(self, before_ms: int) -> list[SharedPayload]:
         """Delete the payloads to which their senders have added nothing since `before_ms`.
 
-        A payload stays if its manifest may be in a queue, although the sender got no confirmation.
+        A payload is kept if its manifest may be in a queue, even though the sender got no confirm.
         """
         rows = await self._pool.ask(lambda each: each.fetch(_ABANDON, before_ms))
         return [SharedPayload(*row) for row in rows]
 
     async def clean(self, now_ms: int, forget_ms: int) -> None:
-        """Delete unneeded chunks, a few at a time, and payloads that ended before `forget_ms`.
+        """Delete unneeded chunks a few at a time, and the rows of payloads that ended by
+        `forget_ms`.
 
-        Servers that do this at the same time share the work.
+        If several servers call this at the same time, they share the work.
         """
         await self._pool.ask(lambda each: each.execute(_END_ALL, now_ms))
         while await self._remove_some():
@@ -363,7 +376,11 @@ class PostgresPayloads:
         await self._pool.ask(lambda each: each.execute(_REMOVE_OLD, forget_ms))
 
     async def _remove_some(self, name: str = "") -> bool:
-        """Delete some chunks of the payload `name`, or of any; return whether there may be more."""
+        """Delete some chunks of the ended payload `name`, or of any ended payload if `name` is
+        empty.
+
+        Return whether there may be more to delete.
+        """
 
         async def remove(connection: Any) -> bool:
             async with connection.transaction():

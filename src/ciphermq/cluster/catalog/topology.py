@@ -1,7 +1,7 @@
-"""Queues, exchanges and bindings in PostgreSQL, where several servers share them.
+"""Stores queues, exchanges and bindings in PostgreSQL, where several servers share them.
 
-A server whose queues are in its own journal has its topology there, too, and doesn't use this.
-Settings are JSON, so that an operator can read them.
+A server with the embedded engine keeps its topology in its journal, and doesn't use this module.
+Settings are stored as JSON, so that an operator can read them.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _READ: Final = """
     UNION ALL SELECT 'exchange', settings, '', '' FROM ciphermq_exchanges
     UNION ALL SELECT 'binding', exchange, queue, routing_key FROM ciphermq_bindings
 """
-"""One statement, so that it sees the topology of one moment."""
+"""Reads the whole topology in one statement, so that the result is a consistent snapshot."""
 _ADD: Final = "INSERT INTO ciphermq_{} VALUES ($1, $2) ON CONFLICT DO NOTHING"
 _GET: Final = "SELECT settings FROM ciphermq_{} WHERE name = $1"
 _LOCK_QUEUE: Final = "SELECT settings FROM ciphermq_queues WHERE name = $1 FOR UPDATE"
@@ -77,11 +77,11 @@ _TABLE_OF: Final = {QueueSpec: "queues", ExchangeSpec: "exchanges"}
 
 
 def _encode(spec: QueueSpec | ExchangeSpec) -> str:
-    """Return a row's settings.
+    """Encode a queue's or an exchange's settings as JSON for its row.
 
-    An updated queue is stored as it was declared, with its present settings under ``updated``. A
-    server of an older version ignores ``updated``; it would mistake changed settings for another
-    queue.
+    An updated queue is stored as it was declared, with its current settings under the key
+    ``updated``. An older server ignores that key. If the declared settings changed instead, the
+    older server would mistake them for a different queue.
     """
     stored: object = spec
     if isinstance(spec, QueueSpec) and spec.declared is not None:
@@ -98,7 +98,7 @@ def _decode(text: str, kind: type[Spec]) -> Spec:
 
 
 class SharedTopology(NamedTuple):
-    """Everything that is declared."""
+    """All queues, exchanges and bindings that are declared in the cluster."""
 
     queues: list[QueueSpec]
     exchanges: list[ExchangeSpec]
@@ -112,7 +112,7 @@ class PostgresTopology:
     """
 
     def __init__(self, pool: PostgresPool) -> None:
-        """`pool` is the catalog's; the catalog starts and stops it."""
+        """Use the catalog's connection `pool`, which the catalog starts and stops."""
         self._pool = pool
         self.locks = TopologyLocks(pool, _decode)
         self.losses = PostgresLosses(pool)
@@ -120,7 +120,7 @@ class PostgresTopology:
         self.v1_published = PostgresV1Published(pool)
 
     def is_available(self) -> bool:
-        """Whether the database took writes at its last health check."""
+        """Return whether the database accepted writes at its last health check."""
         return not self._pool.outage
 
     async def start(self) -> None:
@@ -128,10 +128,11 @@ class PostgresTopology:
 
         async def create(connection: Any) -> None:
             async with connection.transaction():
-                # Wait for another server that does the same.
+                # The lock makes servers that start together create the tables one after the other.
                 await connection.execute("SELECT pg_advisory_xact_lock($1)", schema.LOCK)
                 for tables in _TABLES, payloads.TABLES, v1_published.TABLES, losses.TABLES:
-                    # Looking for an index locks its table, for which other servers would wait.
+                    # Run the statements only if something is missing. Even CREATE INDEX IF NOT
+                    # EXISTS locks its table, which would block the other servers.
                     names = _CREATED.findall(tables)
                     if await connection.fetchval(_MISSING, names):
                         await connection.execute(tables)
@@ -161,9 +162,9 @@ class PostgresTopology:
         return None if found is None else _decode(found, type(spec))
 
     async def add(self, spec: Spec) -> Spec:
-        """Add a queue or an exchange unless there is one of that name; return the one there is.
+        """Add a queue or an exchange unless its name exists, and return the stored settings.
 
-        The queue is no longer a leftover afterwards.
+        If the queue was marked as a leftover of a move, the mark is removed.
         """
         table, text = _TABLE_OF[type(spec)], _encode(spec)
 
@@ -180,7 +181,7 @@ class PostgresTopology:
     async def update(self, name: str, change: Callable[[QueueSpec], QueueSpec]) -> QueueSpec | None:
         """Apply `change` to a queue's settings, under a lock on its row.
 
-        Returns the new settings; None if there is no such queue.
+        Returns the new settings, or None if there is no such queue.
         """
 
         async def update(connection: Any) -> QueueSpec | None:
@@ -219,7 +220,7 @@ class PostgresTopology:
     # --- leftovers: queues that have moved to a journal, and stay for late messages ------------
 
     async def leave(self, queues: list[str]) -> None:
-        """Mark these queues as leftovers."""
+        """Mark these queues as leftovers: they have moved to a journal, but remain in RabbitMQ."""
         await self._pool.ask(lambda connection: connection.execute(_LEAVE, queues))
 
     async def leftovers(self) -> set[str]:
@@ -227,11 +228,11 @@ class PostgresTopology:
         return {name for (name,) in await self._pool.ask(lambda each: each.fetch(_LEFTOVERS))}
 
     async def forget(self, queues: list[str]) -> None:
-        """Remove those of these queues that are leftovers."""
+        """Remove each of these queues from the catalog if it is marked as a leftover."""
         await self._pool.ask(lambda connection: connection.execute(_FORGET, queues))
 
     async def has_moved_back(self) -> bool:
-        """Whether one server has taken the queues into its journal, or has begun to."""
+        """Return whether a server has moved the queues back to its journal, or has begun to."""
         return bool(await self._pool.ask(lambda connection: connection.fetchval(_MOVED_BACK)))
 
     async def set_moved_back(self, *, moved: bool) -> None:

@@ -1,8 +1,9 @@
 """Row locks that keep a queue, an exchange or bindings in the catalog while RabbitMQ is changed.
 
-A server deletes a queue in RabbitMQ while it holds the row's lock. The row of an exchange or a
-binding is removed first, and older servers do the same with a queue's. So whatever is declared in
-RabbitMQ under the lock can't outlive a deletion: either the row is gone, or the deletion waits.
+A server deletes a queue in RabbitMQ while it holds the lock on the queue's row. For an exchange or
+a binding, it removes the row first, and older servers do the same for a queue. So nothing that is
+declared in RabbitMQ under the lock can survive a concurrent deletion: either the row is already
+gone and nothing is declared, or the deletion waits for the lock.
 """
 
 from __future__ import annotations
@@ -19,14 +20,15 @@ T = TypeVar("T")
 Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
 
 _BUSY_TIMEOUT: Final = 30.0
-"""Seconds to wait for a connection while other work waits for RabbitMQ."""
+"""Seconds to wait for a database connection while other locked work is waiting for RabbitMQ."""
 
 # "NO KEY" lets other servers add rows that refer to this one meanwhile.
 _QUEUE: Final = "SELECT settings FROM ciphermq_queues WHERE name = $1 FOR NO KEY UPDATE"
 _EXCHANGE: Final = "SELECT settings FROM ciphermq_exchanges WHERE name = $1 FOR NO KEY UPDATE"
 _REMOVE_QUEUE: Final = "DELETE FROM ciphermq_queues WHERE name = $1"
 _BINDINGS_OF: Final = "SELECT exchange, queue, routing_key FROM ciphermq_bindings WHERE queue = $1"
-# A locked row is being removed. Waiting for it could deadlock with a cascading deletion.
+# A row that is locked is being removed, so it is skipped. Waiting for it could deadlock with a
+# cascading deletion.
 _BINDINGS: Final = """
     SELECT exchange, queue, routing_key FROM ciphermq_bindings
     WHERE (exchange, queue, routing_key) IN (
@@ -37,7 +39,7 @@ _BINDINGS: Final = """
 
 
 class SettingsDecoder(Protocol):
-    """Reads the settings in a row."""
+    """A function that decodes the settings in a row."""
 
     def __call__(self, text: str, kind: type[Spec], /) -> Spec: ...
 
@@ -51,13 +53,17 @@ class TopologyLocks:
     def __init__(self, pool: PostgresPool, decode: SettingsDecoder) -> None:
         self._pool = pool
         self._decode = decode
-        # The work waits for RabbitMQ, so most connections must stay free for everything else.
+        # Locked work holds its connection while it waits for RabbitMQ. So it may use only half of
+        # the pool, and the rest stays free for other requests.
         self._connections = asyncio.Semaphore(max(1, pool.size // 2))
 
     async def queue(
         self, name: str, work: Callable[[QueueSpec], Awaitable[object]]
     ) -> list[Binding] | None:
-        """Await `work` with a queue's settings; return its bindings, or None if there is none."""
+        """Lock a queue's row and await `work` with its settings.
+
+        Return the queue's bindings, or None if there is no such queue.
+        """
 
         async def locked(connection: Any) -> list[Binding] | None:
             found = await connection.fetchval(_QUEUE, name)
@@ -69,7 +75,10 @@ class TopologyLocks:
         return await self._transaction(locked)
 
     async def remove_queue(self, name: str, work: Callable[[QueueSpec], Awaitable[object]]) -> bool:
-        """Await `work`, and remove the queue unless that raises; return whether there was one."""
+        """Lock a queue's row, await `work`, and remove the row unless `work` raises.
+
+        Return whether the queue existed.
+        """
 
         async def locked(connection: Any) -> bool:
             found = await connection.fetchval(_QUEUE, name)
@@ -82,7 +91,7 @@ class TopologyLocks:
         return await self._transaction(locked)
 
     async def exchange(self, name: str, work: Callable[[ExchangeSpec], Awaitable[object]]) -> None:
-        """Await `work` with an exchange's settings, if there is such an exchange."""
+        """Lock an exchange's row and await `work` with its settings, if the exchange exists."""
 
         async def locked(connection: Any) -> None:
             if (found := await connection.fetchval(_EXCHANGE, name)) is not None:
@@ -93,7 +102,7 @@ class TopologyLocks:
     async def bindings(
         self, bindings: Sequence[Binding], work: Callable[[list[Binding]], Awaitable[object]]
     ) -> None:
-        """Await `work` with those of the bindings that still exist."""
+        """Lock the given bindings, and await `work` with the ones that still exist."""
         columns = (
             [each.exchange for each in bindings],
             [each.queue for each in bindings],
@@ -110,7 +119,9 @@ class TopologyLocks:
             try:
                 async with connection.transaction():
                     return await work(connection)
-            except Refused as refusal:  # the pool would take it for a broken connection
+            # Return a refusal instead of raising it here, because the pool would take the exception
+            # for a broken connection.
+            except Refused as refusal:
                 return refusal
 
         try:

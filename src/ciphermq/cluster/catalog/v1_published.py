@@ -1,6 +1,7 @@
 """The digests of recently published 1.x messages in PostgreSQL, where several servers share them.
 
-A client of 1.x publishes a message again if it gets no answer, perhaps at another server.
+A 1.x client that gets no answer publishes its message again, perhaps to another server. These
+digests let that server detect the duplicate.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class V1Digest(NamedTuple):
     client: str
     id: bytes
     digest: bytes
-    """The hash of its text, in the column ``mark``."""
+    """The hash of the message's text, stored in the column ``mark``."""
     at_ms: int
 
 
@@ -62,7 +63,7 @@ class PostgresV1Published:
         return {(client, message_id): digest for client, message_id, digest in rows}
 
     async def add(self, digests: Iterable[V1Digest]) -> None:
-        """Record published messages, each client and id once; durable when this returns."""
+        """Record published messages durably. Each pair of client and id may appear only once."""
         columns = tuple(zip(*digests, strict=True))
         await self._pool.ask(lambda each: each.execute(_ADD, *columns))
 

@@ -1,5 +1,6 @@
-"""Runs two servers on a RabbitMQ cluster of three nodes, all on this machine, for the demo, the
-benchmark and the run of faults.
+"""Runs two servers on a three-node RabbitMQ cluster, all on this machine.
+
+The demo, the benchmark and the fault tests use this.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ _SEND_TIMEOUT: Final = 600.0
 
 
 class LocalCluster:
-    """Some nodes, a PostgreSQL, and two servers, which share the nodes' queues."""
+    """RabbitMQ nodes, a PostgreSQL server, and two CipherMQ servers that share the
+    nodes' queues."""
 
     def __init__(
         self,
@@ -44,12 +46,14 @@ class LocalCluster:
         prefix: Path | None = None,
         server_module: str = "ciphermq",
     ) -> None:
-        """Start everything in `directory`, and return when all of it serves. It ends with `stack`.
+        """Start all processes in `directory`, and wait until they are ready. `stack` stops them.
 
-        `places`: where nodes (`NODES`) and servers (`server_name`) run, if not here. `settings`:
-        more of the nodes' configuration. `prefix`: where another RabbitMQ than Debian's is
-        installed. `server_module`: the module that runs the servers' command. Raises `UsageError`
-        if RabbitMQ, PostgreSQL or a package is not installed.
+        `places` says on which host address each node (see `NODES`) and server (see `server_name`)
+        runs, if not on the default one. `settings` are added to the nodes' configuration. `prefix`
+        is the installation directory of a RabbitMQ other than Debian's. `server_module` is the
+        module that runs the servers' command.
+
+        Raises `UsageError` if RabbitMQ, PostgreSQL or a package is not installed.
         """
         self._server_module = server_module
         programs = _required_binaries()
@@ -83,7 +87,7 @@ class LocalCluster:
                 hosts=sorted({place.address for place in self._places} - {HERE.address}),
             )
         )
-        first.wait_until_ready()  # the others join it
+        first.wait_until_ready()  # the other nodes join this one
         self.nodes = [first, *(launch(name, first) for name in NODES[1:nodes])]
         for node in self.nodes:
             node.wait_until_ready()
@@ -95,7 +99,8 @@ class LocalCluster:
             ),
             "CIPHERMQ_ENGINE__USER": rabbitmq.USER,
             "CIPHERMQ_ENGINE__PASSWORD": first.password,
-            # Its socket, which servers on other hosts of this machine reach, too.
+            # Connect through PostgreSQL's Unix socket, which servers on this machine's other
+            # simulated hosts can reach too.
             "CIPHERMQ_DATABASE__HOST": str(database.directory),
             "CIPHERMQ_DATABASE__PORT": str(database.port),
             "CIPHERMQ_DATABASE__USER": USER,
@@ -115,7 +120,7 @@ class LocalCluster:
             self.start_server(number)
 
     def start_server(self, number: int) -> None:
-        """Start a server, 0 or 1, and return when it serves."""
+        """Start server 0 or 1, and wait until it is ready."""
         self._servers[number] = self.stage.broker(
             self._settings[number],
             name=server_name(number),
@@ -129,17 +134,17 @@ class LocalCluster:
         return [server.pid for server in self._servers.values()]
 
     def kill_server(self, number: int) -> None:
-        """Kill it with SIGKILL. Its clients go on at the other one."""
+        """Kill a server with SIGKILL. Its clients fail over to the other server."""
         self._servers[number].kill()
 
     def kill_node(self, number: int) -> None:
-        """Kill a node with SIGKILL, once every queue has a majority of its replicas without it."""
+        """Kill a node with SIGKILL, after waiting until every queue has a quorum without it."""
         node = self.nodes[number]
         self.wait_until_spare(node)
         node.kill()
 
     def wait_until_spare(self, node: RabbitNode, timeout: float = _WAIT) -> None:
-        """Return when every queue has a majority of its replicas without this node."""
+        """Wait until every queue has a quorum without this node."""
         deadline = time.monotonic() + timeout
         while not self.is_spare(node):
             if time.monotonic() > deadline:
@@ -147,15 +152,15 @@ class LocalCluster:
             time.sleep(0.1)
 
     def is_spare(self, node: RabbitNode) -> bool:
-        """Whether this node runs, and every queue has a majority of its replicas without it."""
+        """Return whether this node is running, and every queue has a quorum without it."""
         try:
             node.api("GET", "health/checks/node-is-quorum-critical")
-        except (Unfinished, OSError):  # the first is its answer when some queue needs it
+        except (Unfinished, OSError):  # `Unfinished` means that some queue needs the node
             return False
         return True
 
     def client(self, name: str) -> ConnectContext:
-        """Connect to any of the servers."""
+        """Connect the client `name` to either of the servers."""
         identity = self.stage.deployment.identity(name)
         return ciphermq.connect(
             self.url, identity=identity, passphrase="", wait=_WAIT, send_timeout=_SEND_TIMEOUT
@@ -163,12 +168,13 @@ class LocalCluster:
 
 
 def server_name(number: int) -> str:
-    """The name of a server, 0 or 1."""
+    """Return the name of server 0 or 1."""
     return f"server-{number + 1}"
 
 
 def _required_binaries() -> Path:
-    """PostgreSQL's programs, if everything that a cluster needs is there."""
+    """Return the directory of PostgreSQL's programs. Raise if a cluster's requirement
+    is missing."""
     programs = binaries()
     missing = []
     if not rabbitmq.SERVER.exists() or shutil.which("epmd") is None:

@@ -18,15 +18,15 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 _DOWNTIME: Final = 1.0
-"""Seconds until what was killed is started again."""
+"""Seconds until a killed process is started again."""
 _MIN_KILLS: Final = 2
-"""Kills in any run, however slow the machine is: a server and a node."""
+"""The fewest kills in a run, however slow the machine is: one server and one node."""
 _MESSAGES_BETWEEN_KILLS: Final = 100
-"""Messages that come between a restart and the next kill."""
+"""Messages that must arrive between a restart and the next kill."""
 
 
 class ClusterResult(msgspec.Struct, frozen=True):
-    """The outcome of the messages."""
+    """The counts of a finished run: what was confirmed, received, duplicated and lost."""
 
     confirmed: int
     received: int
@@ -38,7 +38,7 @@ class ClusterResult(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, traffic: Traffic, kills: int) -> ClusterResult:
-        """Count what has come once `traffic` has ended."""
+        """Build the result from `traffic`, which must have ended."""
         return cls(
             confirmed=len(traffic.confirmed),
             received=len(traffic.received),
@@ -51,7 +51,7 @@ class ClusterResult(msgspec.Struct, frozen=True):
 
     @property
     def perfect(self) -> bool:
-        """Whether every confirmed message came once."""
+        """Whether every confirmed message arrived exactly once."""
         return not self.lost and not self.shown_twice
 
     def as_dict(self) -> dict[str, Any]:
@@ -59,10 +59,10 @@ class ClusterResult(msgspec.Struct, frozen=True):
 
 
 class ClusterRun:
-    """One run in `directory`."""
+    """One run of the demo, with its files in `directory`."""
 
     def __init__(self, directory: Path, *, seconds: float, console: Console) -> None:
-        """`seconds`: how long after its start the run still kills something."""
+        """Prepare a run that keeps killing processes until `seconds` from now."""
         self._directory = directory
         self._until = time.monotonic() + seconds
         self._console = console
@@ -93,7 +93,8 @@ class ClusterRun:
 
 
 def _victims(cluster: LocalCluster) -> Iterator[tuple[str, Callable[[], None], Callable[[], None]]]:
-    """The processes to kill, in order: a name, a kill function and a start function each."""
+    """Yield the processes to kill in order, each as its name, a kill function and a
+    start function."""
     for number, node in enumerate(cluster.nodes):
         if number < SERVERS:
             start = partial(cluster.start_server, number)

@@ -1,4 +1,4 @@
-"""Sends messages through a cluster while its nodes and servers are killed, and notes which come."""
+"""Sends messages through a cluster whose nodes and servers are killed, and records arrivals."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ciphermq.cluster.demo.cluster import RECEIVER, SENDER, LocalCluster
 from ciphermq.errors import WaitTimeout
 
 _SEND_INTERVAL: Final = 0.002
-"""Seconds between two messages, which leave the nodes some of the processor."""
+"""Seconds between two messages. The pause leaves some CPU time for the nodes."""
 _POLL_INTERVAL: Final = 0.05
 _TIMEOUT: Final = 60.0
 """Seconds of silence after which missing messages count as lost."""
@@ -30,15 +30,17 @@ class Confirmation(NamedTuple):
 
     id: str
     at: float
-    """Seconds since 1970."""
+    """When the confirm arrived, in seconds since 1970."""
 
 
 class Traffic:
-    """One client sends to another while the block lasts. At the block's end, everything confirmed
-    has come or is lost.
+    """A context manager that sends messages from one client to another during its block.
 
-    The clients run in a thread of their own. The caller's thread is the one that starts nodes and
-    servers: the kernel ends a process with the thread that started it.
+    When the block ends, every confirmed message has either arrived or counts as lost.
+
+    The clients run in their own thread, and the caller's thread starts the nodes and servers. It
+    must be that way round, because the kernel kills these processes when the thread that started
+    them ends.
     """
 
     def __init__(
@@ -51,10 +53,11 @@ class Traffic:
         window: int = 1,
         pause: float = _SEND_INTERVAL,
     ) -> None:
-        """`inbox`: the receiver's Inbox, a new file or the one of an earlier block.
+        """Prepare the traffic. `inbox` is the receiver's Inbox file, either new or from an earlier
+        block.
 
-        `window`: how many messages may be unconfirmed; with 1, each follows the last one's
-        confirmation. `pause`: seconds between two messages.
+        `window` is how many messages may be unconfirmed; with 1, each message waits for the
+        previous confirm. `pause` is the seconds between two messages.
         """
         self._cluster = cluster
         self._inbox = inbox
@@ -62,17 +65,17 @@ class Traffic:
         self._window = window
         self._pause = pause
         self._numbers: dict[str, int] = {}
-        """The position of each message that was sent."""
+        """The sequence number of each sent message, by its text."""
         self._latest = -1
         self.confirmed: dict[str, Confirmation] = {}
         self.received: dict[str, float] = {}
-        """When each message came."""
+        """When each message arrived, by its text."""
         self.shown_twice = 0
-        """Messages that came out of the Inbox again."""
+        """The number of duplicates that the Inbox failed to drop."""
         self.out_of_order = 0
-        """Messages that arrived out of order, behind a later one."""
+        """The number of messages that arrived after a later message."""
         self.dropped = 0
-        """Messages that the Inbox had already; known after the block."""
+        """The number of duplicates that the Inbox dropped. It is set when the block ends."""
         self._stopping = threading.Event()
         self._paused = threading.Event()
         self._cancelled = threading.Event()
@@ -111,7 +114,7 @@ class Traffic:
 
     @property
     def longest_pause(self) -> float:
-        """The longest time between two messages that came, in seconds."""
+        """The longest time between two arrivals, in seconds."""
         return self.longest_pause_after(0)
 
     def longest_pause_after(self, count: int) -> float:
@@ -120,7 +123,7 @@ class Traffic:
         return max((later - earlier for earlier, later in times), default=0.0)
 
     def note(self, text: str) -> None:
-        """Note that a message has come out of the Inbox."""
+        """Record a message that the Inbox has delivered to the application."""
         if text in self.received:
             self.shown_twice += 1
             return
@@ -130,7 +133,7 @@ class Traffic:
         self.received[text] = time.monotonic()
 
     def wait_for(self, messages: int, timeout: float = _TIMEOUT) -> None:
-        """Wait until so many more messages have come, at most `timeout` seconds."""
+        """Wait until `messages` more messages have arrived, for at most `timeout` seconds."""
         wanted = len(self.received) + messages
         deadline = time.monotonic() + timeout
         while len(self.received) < wanted:
@@ -152,8 +155,10 @@ class Traffic:
             self._paused.clear()
 
     def wait_for_confirmed(self, timeout: float, *, without: Container[str] = ()) -> list[str]:
-        """Wait for all messages confirmed so far; return those still missing after a long
-        silence."""
+        """Wait for all messages confirmed so far, except those in `without`.
+
+        Return the messages that are still missing after `timeout` seconds without progress.
+        """
         left = [text for text in self.missing_texts() if text not in without]
         changed = time.monotonic()
         while left and time.monotonic() - changed < timeout:
@@ -220,7 +225,7 @@ class Traffic:
                     self.note(message.text)
 
     async def _receive_the_rest(self, receiving: asyncio.Task[None]) -> None:
-        """Return when everything has come, or nothing has for a long time."""
+        """Wait until all confirmed messages have arrived, or none has for `_TIMEOUT` seconds."""
         count, changed = len(self.received), time.monotonic()
         while self.missing and time.monotonic() - changed < _TIMEOUT:
             await asyncio.wait({receiving}, timeout=_POLL_INTERVAL)

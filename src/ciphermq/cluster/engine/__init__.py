@@ -1,4 +1,4 @@
-"""The engine that keeps its queues in a RabbitMQ cluster; begin with `engine`."""
+"""The engine that keeps its queues in a RabbitMQ cluster. Start reading at `engine.py`."""
 
 from __future__ import annotations
 

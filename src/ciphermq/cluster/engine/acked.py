@@ -1,4 +1,4 @@
-"""Remembers the last batches that a reader has acknowledged, for the order after a lost channel."""
+"""Remembers the batches that a reader acknowledged last, to restore order after a lost channel."""
 
 from __future__ import annotations
 
@@ -9,14 +9,18 @@ _MAX_SENDERS: Final = 1000
 
 
 class AckedBatches:
-    """The latest batches of all senders together, and the very last one of each."""
+    """The most recently acknowledged batches overall, and the last one of each sender."""
 
     def __init__(self, latest: int) -> None:
-        """`latest`: the most batches that are redelivered if their node was cut off from the
-        others."""
+        """Remember the `latest` batches overall.
+
+        That should be the most batches that RabbitMQ redelivers after their node was cut off from
+        the others.
+        """
         self._latest: deque[tuple[str, str]] = deque(maxlen=latest)
         self._last: dict[str, str] = {}
-        """The last batch of each sender, oldest first. The sender's next batch names it."""
+        """The id of each sender's last batch, least recent sender first. The sender's next batch
+        names this batch as its predecessor."""
 
     def add(self, batch: str, sender: str) -> None:
         """Note a batch by its id."""
@@ -27,5 +31,5 @@ class AckedBatches:
             del self._last[next(iter(self._last))]
 
     def senders(self) -> dict[str, str]:
-        """Return who has sent each batch, by its id."""
+        """Return the sender of each remembered batch, by batch id."""
         return {batch: sender for sender, batch in self._last.items()} | dict(self._latest)

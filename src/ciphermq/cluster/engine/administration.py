@@ -78,7 +78,8 @@ class QueueAdministration:
         return lost
 
     async def purge(self, queue: str) -> int:
-        """Remove all messages that are not unacked; those in RabbitMQ count as one a batch."""
+        """Remove all waiting messages, and return their number. A batch in RabbitMQ counts
+        as one."""
         await self._repaired(queue)
         self._arrivals.require(queue)
         here = sum(self._broker.purge(reader.key) for reader in self._readers.of(queue))
@@ -121,7 +122,7 @@ class QueueAdministration:
         return moved
 
     async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, bytes]:
-        """Return the batch that has a dead letter."""
+        """Return the batch that contains the dead letter `broker_id`."""
         found, _ = await self._all_in_rabbitmq(queue)
         return await self._browser.read_dead(found, broker_id)
 
@@ -149,14 +150,16 @@ class QueueAdministration:
         return found, returned
 
     async def with_dead_letters(self, name: str) -> Queue:
-        """Return a queue, after this server's pending dead letters for it are in RabbitMQ."""
+        """Publish this server's pending dead letters for a queue to RabbitMQ, and return
+        the queue."""
         self._tasks.require_running()
         queue = await self._topology.find(name)
         await asyncio.gather(*map(asyncio.shield, self._returns.publish_waiting(queue)))
         return queue
 
     async def _repaired(self, name: str) -> Queue:
-        """Return a queue as `with_dead_letters` does, once it is certain to exist in RabbitMQ."""
+        """Do what `with_dead_letters` does, and also declare the queue again if RabbitMQ
+        lacks it."""
         await self.with_dead_letters(name)
         await self._repair.queue(name)
         return self._broker.state.queue(name)

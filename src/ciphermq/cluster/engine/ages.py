@@ -1,4 +1,4 @@
-"""How old the messages of a cluster's queues are, whether RabbitMQ or any server holds them."""
+"""Finds the age of the oldest messages in a cluster's queues, in RabbitMQ or at any server."""
 
 from __future__ import annotations
 
@@ -27,22 +27,25 @@ from ciphermq.server.engine.arrivals import Arrivals
 from ciphermq.server.engine.interface import OldestSealed
 
 _HELD: Final = "held "
-"""Begins a notice with a server's name, and its oldest message's time for each of some queues."""
+"""The prefix of a notice that carries a server's name and, for some queues, the time of the oldest
+message that the server holds."""
 _SHARE_INTERVAL: Final = 5.0
 _SHARED_FOR: Final = 3 * _SHARE_INTERVAL
-"""Seconds after which the notice of a server that has stopped is forgotten."""
+"""Seconds after which a server's notice is forgotten unless it is repeated, since the server may
+have stopped."""
 _LONGEST_WAIT: Final = 15.0
-"""Seconds behind other surveys after which one is skipped. Beside an older server each takes a
-roll call's whole timeout, so the requests of many clients would pile up."""
+"""Seconds that a survey may wait behind other surveys before it is skipped. With an older server in
+the cluster, each survey takes a roll call's whole timeout, so many clients' requests would pile up.
+"""
 _SUBJECT: Final = "sealed"
 _UNKNOWN: Final = -1
-"""Stands for the sealing time of batches that can't be inspected."""
+"""The value reported as the sealing time of batches that can't be inspected."""
 
 _decode: Final = msgspec.json.Decoder(tuple[str, dict[str, int]]).decode
 
 
 class HeldAges:
-    """Since when the messages have waited that the servers have taken from RabbitMQ."""
+    """Tracks the age of the messages that the servers have taken from RabbitMQ and not settled."""
 
     def __init__(self, server: str, readers: QueueReaders, time_of_day: Callable[[], int]) -> None:
         self._server = server
@@ -51,7 +54,8 @@ class HeldAges:
         self._others: dict[str, tuple[float, dict[str, int]]] = {}
 
     def oldest_ms(self, name: str) -> int:
-        """Return the time of a queue's oldest message at any server; 0 if none holds any."""
+        """Return the time of a queue's oldest message at any server, or 0 if no server
+        holds one."""
         others = (times.get(name, 0) for _, times in self._others.values())
         return earliest([self._oldest_here_ms(name), *others])
 
@@ -59,7 +63,7 @@ class HeldAges:
         return earliest(oldest_message_ms(reader.queue) for reader in self._readers.of(name))
 
     def on_notice(self, notice: str) -> None:
-        """Note what another server holds; ignore other notices."""
+        """Record another server's report of its oldest messages. Ignore other notices."""
         if notice.startswith(_HELD):
             with suppress(*UNDECODABLE):
                 server, times = _decode(notice.removeprefix(_HELD))
@@ -67,7 +71,10 @@ class HeldAges:
                     self._others[server] = time.monotonic() + _SHARED_FOR, times
 
     async def share(self, send: Callable[[str], None]) -> None:
-        """Tell the others of old messages, until cancelled. Queues that flow cause no notice."""
+        """Regularly tell the other servers about old messages here, until cancelled.
+
+        Nothing is sent while all messages are settled promptly.
+        """
         shared: dict[str, int] = {}
         while True:
             await asyncio.sleep(_SHARE_INTERVAL)
@@ -81,7 +88,8 @@ class HeldAges:
 
 
 class SealingSurvey:
-    """Finds the oldest sealing times of queues, and says where it could not see every batch."""
+    """Finds when each queue's oldest batch was sealed, and reports if some batches were not
+    visible."""
 
     def __init__(
         self,
@@ -98,7 +106,8 @@ class SealingSurvey:
         self._declarations = declarations
         self._browser = browser
         self._arrivals = arrivals
-        # One survey would hide the batches that it inspects from another.
+        # Surveys run one at a time, because the batches that one survey fetches are invisible to
+        # another.
         self._lock = asyncio.Lock()
         roll_call.subjects[_SUBJECT] = self._answer
 
@@ -116,7 +125,11 @@ class SealingSurvey:
         return found
 
     async def _survey(self, names: list[str], since_ms: int) -> RollResult:
-        """Check servers and delays twice, since a batch may leave or reach them meanwhile."""
+        """Collect the sealing times from all servers and from RabbitMQ.
+
+        The servers and the delay queues are checked both before and after RabbitMQ's queues,
+        because a batch may move between them meanwhile.
+        """
         delayed = await self._has_delayed()
         before = await self._roll_call.ask(_SUBJECT, names, since_ms)
         if delayed or not before.complete:
@@ -127,9 +140,9 @@ class SealingSurvey:
         return RollResult([*before.answers, waiting, *after.answers], complete)
 
     async def _has_delayed(self) -> bool:
-        """Whether any batch is in the queues for delays and expiry, which all queues share."""
+        """Return whether the shared queues for delayed and expired batches hold any batch."""
         for name in (*(spec.name for spec in reversed(delays.QUEUES)), *OWN_READERS):
-            with suppress(NotFound):  # a delay's queue is declared when it is first needed
+            with suppress(NotFound):  # a delay queue doesn't exist until it is first needed
                 if (await self._declarations.exact_counts(name)).batches:
                     return True
         return False
@@ -141,7 +154,9 @@ class SealingSurvey:
             batches, consumers = await self._declarations.exact_counts(name)
             if not batches:
                 return 0
-            if consumers or batches > MAX_PEEK:  # later batches would overtake the inspected ones
+            # Inspecting a queue that has consumers would let later batches overtake the inspected
+            # ones.
+            if consumers or batches > MAX_PEEK:
                 return _UNKNOWN
             entries = [entry for entry, _ in await self._browser.first(queue, batches)]
         except Refused:
@@ -166,6 +181,7 @@ class SealingSurvey:
 def _oldest_of(entries: Iterable[QueueEntry], since_ms: int) -> int:
     ids = [entry.batch.id for entry in entries if needs_key(entry)]
     recent = [each for each in ids if each >> TIME_SHIFT >= since_ms]
-    if any(map(may_be_manifest, recent)):  # its chunks, in PostgreSQL, may be days older
+    # A manifest's chunks in PostgreSQL may be days older than it.
+    if any(map(may_be_manifest, recent)):
         return _UNKNOWN
     return earliest(each >> TIME_SHIFT for each in recent)

@@ -1,19 +1,21 @@
 """Estimates how long the first batch of each queue has waited in RabbitMQ.
 
-AMQP shows a message only by delivering it, which raises its delivery count and can reorder it. So
-the age is derived from what the servers see anyway. A queue is first in, first out, which gives two
-lower bounds for the arrival of its first batch:
+AMQP can show a message only by delivering it, which raises its delivery count and can reorder it.
+So the age is derived from what the servers see anyway. Because a queue is first in, first out, its
+first batch arrived no earlier than either of these times:
 
 1. the last time at which the queue was counted as empty, was purged, or did not exist yet;
 2. the arrival of the last batch that left it, to a consumer or because it expired.
 
-The age is counted from the later one, so it is an upper bound. The bound is tight where it matters:
-within one round of counts if nobody consumes, and within the gap between two batches if consumers
-are slow. Each server sees only its own deliveries, so servers send each other the second time for
-queues that have a backlog. Without that, a busy queue would look stuck at every other server.
+The age is counted from the later of the two times, so it is an upper bound. The bound is tight
+where it matters. If nobody consumes, it is off by at most one round of counts. If consumers are
+slow, it is off by at most the gap between two batches. Each server sees only its own deliveries, so
+for queues with a backlog the servers send each other time 2. Without that, a busy queue would look
+stuck at every other server.
 
-The estimate is too low in two cases. A batch that returns to its queue may count from its return.
-And if no running server knows either time, the age counts from the first count of the backlog.
+The estimate is too low in two cases. A batch that returns to its queue may be counted from its
+return. And if no running server knows either time, the age is counted from when the backlog was
+first seen.
 """
 
 from __future__ import annotations
@@ -34,24 +36,29 @@ from ciphermq.cluster.engine.declarations import EXPIRED
 from ciphermq.cluster.engine.notices import EVERYTHING
 
 _BOUNDS: Final = "backlog "
-"""Begins a notice with a JSON object: queue names, and each one's `_Waiting.not_before_ms`."""
+"""The prefix of a notice with a JSON object that maps queue names to their
+`_Waiting.not_before_ms`."""
 _REQUEST: Final = "backlog?"
-"""The notice with which a server asks for all bounds, after starting or reconnecting."""
+"""The notice with which a server that has started or reconnected asks the others for all their
+bounds."""
 
 _SHARE_INTERVAL: Final = 5.0
-"""Seconds between two notices: as often as all queues are counted."""
+"""Seconds between two notices. This is also how often all queues are counted."""
 _QUEUES_PER_NOTICE: Final = 1000
-"""Keeps a notice with the longest names far below RabbitMQ's `max_message_size`."""
+"""The most queues in one notice. Even with the longest names, a notice stays far below RabbitMQ's
+`max_message_size`."""
 _EMPTY_FOR_MS: Final = 4000
-"""How long a queue must be counted as empty. RabbitMQ also answers 0 when a queue's leader is
-slow, and one such answer must not reset the age of a stuck queue."""
+"""How long a queue's count must stay 0 before the queue is believed to be empty. RabbitMQ also
+answers 0 when a queue's leader is slow, and one such answer must not reset the age of a stuck
+queue."""
 
 _decode: Final = msgspec.json.Decoder(dict[str, int]).decode
 
 
 @dataclass(slots=True)
 class _Waiting:
-    """The observations of one queue. Times are times of day; 0 is unknown."""
+    """What is known about one queue's backlog. Times are milliseconds since 1970, or 0
+    if unknown."""
 
     batches: int = 0
     not_before_ms: int = 0
@@ -59,7 +66,7 @@ class _Waiting:
     first_seen_ms: int = 0
     empty_since_ms: int = 0
     last_taken: Basic.Properties | None = None
-    """The properties of the last delivery, until they are parsed."""
+    """The properties of the queue's last delivery, kept unparsed until they are needed."""
     unshared: bool = False
 
 
@@ -70,7 +77,7 @@ class Backlog:
         self._now_ms = time_of_day
         self._queues: dict[str, _Waiting] = {}
         self._listed_ms = 0
-        """When the queues were last listed. One that was not among them is newer."""
+        """When the queues were last listed. A queue that was not in that list was created later."""
         self._must_request = True
 
     def batches(self, name: str) -> int:
@@ -79,7 +86,8 @@ class Backlog:
         return 0 if queue is None else queue.batches
 
     def since_ms(self, name: str) -> int:
-        """Return the estimated arrival of a queue's first batch; 0 if none waits."""
+        """Return when a queue's first batch is estimated to have arrived, or 0 if no
+        batch waits."""
         queue = self._queues.get(name)
         if queue is None or not queue.batches:
             return 0
@@ -106,7 +114,8 @@ class Backlog:
             queue.not_before_ms = now_ms
 
     def taken(self, name: str, message: DeliveredMessage) -> None:
-        """Record a delivery from a queue. It is parsed later, and only if it is still the last."""
+        """Record a delivery from a queue. Only the last delivery is parsed, and only
+        when needed."""
         properties = message.header.properties
         queue = self._queue(messages.expired_in(properties) if name == EXPIRED else name)
         queue.last_taken, queue.unshared = properties, True
@@ -126,14 +135,15 @@ class Backlog:
             self._raise_bound(queue, max(state.published_ms, state.placed_ms, state.due_ms))
 
     def _raise_bound(self, queue: _Waiting, time_ms: int) -> None:
-        # A time in the future, from a server whose clock is ahead, would hide a backlog until then.
+        # A server whose clock is ahead can report a time in the future, which would hide a backlog
+        # until then. So cap the time at now.
         queue.not_before_ms = min(max(queue.not_before_ms, time_ms), self._now_ms())
 
     # --- what other servers see ---------------------------------------------------------------
 
     def on_notice(self, notice: str) -> None:
-        """Handle a notice of any server; ignore those about other things."""
-        if notice == EVERYTHING:  # notices in both directions may have been lost
+        """Handle a server's notice about backlogs. Ignore other notices."""
+        if notice == EVERYTHING:  # after a reconnect, notices in both directions may have been lost
             self._must_request = True
         elif notice == _REQUEST:
             for queue in self._queues.values():
@@ -147,7 +157,7 @@ class Backlog:
                 self._raise_bound(self._queue(name), time_ms)
 
     def notices(self) -> list[str]:
-        """Return the notices that are due. Queues without a backlog cause none."""
+        """Return the notices to send now. Only queues with a backlog are reported."""
         bounds = {}
         for name, queue in self._queues.items():
             if queue.unshared and queue.batches:
@@ -164,7 +174,7 @@ class Backlog:
         return due
 
     async def share(self, names: Callable[[], Iterable[str]], send: Callable[[str], None]) -> None:
-        """Follow which queues exist, and send the notices, until cancelled."""
+        """Regularly refresh the list of queues and send the notices, until cancelled."""
         while True:
             self.listed(names())
             for notice in self.notices():

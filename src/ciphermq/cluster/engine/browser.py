@@ -41,12 +41,13 @@ from ciphermq.server.engine.queue_state import peeked
 _POLL_INTERVAL: Final = 0.05
 _POLLS: Final = 20
 _PURGE_PREFETCH: Final = 32
-"""Batches that are removed together: each may be a megabyte in size."""
+"""Batches that a purge fetches and removes together. The number is small because each may have a
+megabyte."""
 _IDLE_TIMEOUT: Final = 1.0
-"""Seconds of silence after which the queue counts as empty."""
+"""Seconds without a delivery after which a purge takes the queue to be empty."""
 _SEARCH_TIMEOUT: Final = 20.0
-"""Seconds to reach one batch. A search holds every batch that it has passed, and should end
-before its client's request times out."""
+"""The most seconds that a search for one batch may take. A search holds every batch that it has
+passed, and should end before the client's request times out."""
 
 
 class QueueBrowser:
@@ -60,10 +61,11 @@ class QueueBrowser:
         clock: Callable[[], int],
         on_redrive: Callable[[BatchState, str, str, int], Awaitable[None]],
     ) -> None:
-        """`queues`: all that exist, by name.
+        """Prepare the browser. `queues` maps the name of every existing queue to the queue.
 
-        `on_redrive` is awaited when a dead letter is in its original queue again, before it leaves
-        the dead-letter queue. It gets the dead letter's state, both queues, and the time.
+        `on_redrive` is awaited after a dead letter has been published to its original queue, and
+        before it is removed from the dead-letter queue. Its arguments are the dead letter's state,
+        the dead-letter queue, the original queue, and the time.
         """
         self._connection = connection
         self._publisher = publisher
@@ -72,7 +74,8 @@ class QueueBrowser:
         self._on_redrive = on_redrive
         self._moved = 0
         self.channels = 0
-        """How many channels are open. The batches that they hold are in no count."""
+        """How many channels the browser has open. RabbitMQ's counts leave out the batches that
+        these channels hold."""
 
     @asynccontextmanager
     async def _channel(self) -> AsyncIterator[Channel]:
@@ -117,9 +120,12 @@ class QueueBrowser:
         return found
 
     async def _wait_for_return(self, name: str, ready: int) -> None:
-        """Wait until a closed channel's batches are back, or a purge right after would miss them.
+        """Wait until RabbitMQ has requeued a closed channel's batches, so the queue has `ready`
+        again.
 
-        This doesn't wait for long: a consumer may take them at once.
+        Otherwise a purge right afterwards would miss these batches.
+
+        The wait is short, because a consumer may take the batches at once.
         """
         async with self._channel() as channel:
             for _ in range(_POLLS):
@@ -135,7 +141,7 @@ class QueueBrowser:
     ) -> int:
         """Remove the `waiting` batches of a queue in RabbitMQ; return how many were there.
 
-        `on_removal` is awaited before each part of them is removed.
+        The batches are removed in groups, and `on_removal` is awaited before each group.
         """
         arrived: asyncio.Queue[DeliveredMessage] = asyncio.Queue()
         removed = 0
@@ -146,7 +152,7 @@ class QueueBrowser:
                 try:
                     async with asyncio.timeout(_IDLE_TIMEOUT):
                         some = [await arrived.get()]
-                except TimeoutError:  # others have taken the rest
+                except TimeoutError:  # other consumers have taken the rest
                     break
                 while not arrived.empty():
                     some.append(arrived.get_nowait())
@@ -167,9 +173,9 @@ class QueueBrowser:
     ) -> int:
         """Move up to `most` dead letters back to their queues; return how many messages.
 
-        `waiting`: how many batches RabbitMQ counts, so that new dead letters don't move again.
-        `at_least`: how many batches are there for certain, though RabbitMQ may still be putting
-        them back.
+        `waiting` is RabbitMQ's count of batches. The redrive stops there, so that messages which
+        become dead letters again are not moved twice. `at_least` is the number of batches that are
+        certainly in the queue, although RabbitMQ may still be requeueing them.
         """
         moved = seen = kept = polls = 0
         problem: Refused | None = None
@@ -204,7 +210,8 @@ class QueueBrowser:
     async def _redrive_one(
         self, queue: Queue, message: DeliveredMessage, most: int | None, check: RedriveCheck | None
     ) -> int:
-        """Publish a dead letter to its original queue; return how many messages it has."""
+        """Publish up to `most` of a batch's dead letters to their original queue, and return how
+        many."""
         state = messages.read(message.header.properties)
         if state is None or state.dead is None:
             raise NotFound(f"queue {queue.spec.name!r} holds a message that is no dead letter")
@@ -222,7 +229,7 @@ class QueueBrowser:
         bits: Bitmap,
         check: RedriveCheck | None,
     ) -> None:
-        """Publish some dead letters of a batch to their original queue."""
+        """Publish the dead letters `bits` of a batch to their original queue."""
         target = state.dead.queue if state.dead else ""
         if target not in self._queues:
             raise NotFound(
@@ -245,13 +252,14 @@ class QueueBrowser:
     async def _keep_others(
         self, queue: Queue, sealed: bytes, state: BatchState, bits: Bitmap
     ) -> None:
-        """Publish a batch again without these messages, unless it has no others."""
+        """Republish a batch to `queue` without the messages `bits`, unless no message would be
+        left."""
         if rest := bitmap.decode(state.live, state.messages) & ~bits:
             left = bitmap.encode(rest, state.messages)
             await self._publish(sealed, msgspec.structs.replace(state, live=left), queue.spec.name)
 
     async def read_dead(self, queue: Queue, broker_id: int) -> tuple[Peeked, bytes]:
-        """Return the batch that has a dead letter."""
+        """Return the batch that contains the dead letter `broker_id`."""
         async with self._dead_letter(queue, broker_id, remove=False) as (message, state, _):
             return peeked(_entry(message, state, queue), message.body), message.body
 
@@ -266,7 +274,7 @@ class QueueBrowser:
         broker_id: int,
         on_removal: Callable[[list[BatchState], str], Awaitable[None]],
     ) -> None:
-        """Delete one dead letter; `on_removal` is awaited before."""
+        """Delete one dead letter, after awaiting `on_removal`."""
         async with self._dead_letter(queue, broker_id, remove=True) as (_, state, _):
             await on_removal([state], queue.spec.name)
 
@@ -274,7 +282,10 @@ class QueueBrowser:
     async def _dead_letter(
         self, queue: Queue, broker_id: int, *, remove: bool
     ) -> AsyncIterator[tuple[DeliveredMessage, BatchState, Bitmap]]:
-        """Hold a dead letter's batch for the block; with `remove`, remove the letter after it."""
+        """Find a dead letter and hold its batch during the block.
+
+        With `remove`, the dead letter is removed after the block.
+        """
         name, ready = queue.spec.name, 0
         deadline = time.monotonic() + _SEARCH_TIMEOUT
         try:
@@ -289,7 +300,8 @@ class QueueBrowser:
                             await channel.basic_ack(message.delivery_tag)
                             ready -= bit == bitmap.decode(state.live, state.messages)
                         return
-                    if message.delivery_tag >= ready:  # the rest has arrived during the search
+                    # Any further batches arrived after the search began.
+                    if message.delivery_tag >= ready:
                         break
                     if time.monotonic() > deadline:
                         raise ResourceLimit(

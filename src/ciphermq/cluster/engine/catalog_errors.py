@@ -17,15 +17,19 @@ _log = get_logger("engine")
 T = TypeVar("T")
 
 _LOG_INTERVAL: Final = 10.0
-"""Seconds in which the same failure of the database is logged once."""
+"""Seconds within which a repeated failure of the database is logged only once."""
 
 
 async def available(work: Awaitable[T]) -> T:
-    """Return the catalog's answer. Without one, raise `Unavailable`: clients try again then."""
+    """Await a request to the catalog, and turn its failure into `Unavailable` or `NoSpace`.
+
+    Clients retry after `Unavailable`.
+    """
     try:
         return await work
     except CatalogError as error:
-        # Clients must not learn the database's address and user name.
+        # The error's text goes only to the log, because clients must not learn the database's
+        # address and user name.
         _log_failure(str(error), time.monotonic() // _LOG_INTERVAL)
         if isinstance(error.__cause__, DiskFullError):
             raise NoSpace("the disk of the broker's database is full") from error
@@ -36,5 +40,5 @@ async def available(work: Awaitable[T]) -> T:
 
 @lru_cache(maxsize=1)
 def _log_failure(reason: str, _when: float) -> None:
-    """Log why the database can't be used, once in a while."""
+    """Log why the database can't be used. The cache suppresses repeats with the same `_when`."""
     _log.error("the database can't be used", reason=reason)

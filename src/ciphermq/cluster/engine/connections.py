@@ -24,9 +24,9 @@ from ciphermq.transport.address import HostPort, format_address
 
 _CONNECT_TIMEOUT: Final = 10.0
 _HEAD_START: Final = 1.0
-"""Seconds that a node has to answer before the next one is tried, too."""
+"""Seconds that a node has to answer before the next node is tried in parallel."""
 _RECONNECT_GRACE: Final = 5.0
-"""Seconds that a connection has to reach another node before it counts as cut off."""
+"""Seconds that a lost connection has to reach a node again before it can count as cut off."""
 _CLOSE_TIMEOUT: Final = 5.0
 _CANCEL_INTERVAL: Final = 0.2
 _RETRY_DELAY: Final = 0.2
@@ -34,9 +34,11 @@ _RETRY_DELAY: Final = 0.2
 _NONE: Final[Mapping[HostPort, float]] = {}
 
 FAILURES: Final = (AMQPError, OSError, RuntimeError, TimeoutError)
-"""aiormq's exceptions for a failed connection or channel; `RuntimeError` for a closed one."""
+"""The exceptions that aiormq raises for a failed connection or channel. It raises `RuntimeError`
+for one that is closed."""
 
-# aiormq logs each lost connection as an error, with a traceback. The engine does so in a sentence.
+# aiormq logs each lost connection as an error with a traceback. Silence it, because the engine logs
+# the loss in one sentence.
 logging.getLogger("aiormq").setLevel(logging.CRITICAL)
 
 
@@ -48,16 +50,16 @@ class ClusterOptions(msgspec.Struct, frozen=True):
     user: str = "guest"
     password: str = "guest"  # noqa: S105  (RabbitMQ's own default, which works on loopback only)
     tls: ssl.SSLContext | None = None
-    """None: without TLS."""
+    """The TLS context, or None to connect without TLS."""
     timeout: float = 30.0
     """Seconds that a request waits for the cluster, during an election for example."""
 
 
 async def end_tasks(*tasks: asyncio.Task[Any]) -> None:
-    """Cancel tasks until they have ended.
+    """Cancel tasks repeatedly until they have ended.
 
-    Once is not enough: a call of aiormq that is cancelled may raise an error of its own, and then
-    the task goes on.
+    One cancellation is not enough. A cancelled aiormq call may raise its own error in place of
+    `CancelledError`, and the task may handle that error and go on.
     """
     left = set(tasks)
     while left:
@@ -73,18 +75,22 @@ async def close_channel(channel: Channel) -> None:
         return
     with suppress(*FAILURES):
         async with asyncio.timeout(_CLOSE_TIMEOUT):
-            # By default the channel's waiters would get `CancelledError`, which ends their tasks.
+            # Pass an ordinary error. By default, tasks that wait on the channel would get
+            # `CancelledError`, which would end them.
             await channel.close(ChannelInvalidStateError("the channel was closed"))
 
 
 class ClusterConnection:
-    """A connection to any of the nodes, made again when it is needed after a loss."""
+    """A connection to any node of the cluster, which reconnects on the next use after a loss."""
 
     def __init__(
         self, options: ClusterOptions, purpose: str, *, avoided: Mapping[HostPort, float] = _NONE
     ) -> None:
-        """`purpose` is shown on RabbitMQ's management page. `avoided`: nodes that are tried last,
-        each until a time of the event loop."""
+        """Prepare the connection, without connecting yet.
+
+        `purpose` is shown on RabbitMQ's management page. `avoided` maps nodes to a time on the
+        event loop's clock, until which they are tried last.
+        """
         self._options = options
         self._purpose = purpose
         self._avoided = avoided
@@ -95,25 +101,28 @@ class ClusterConnection:
         self._closed = False
         self._connecting_since: float | None = None
         self.failure: str | None = None
-        """Why the last attempt to connect failed; None if it didn't."""
+        """Why the last attempt to connect failed, or None if it succeeded."""
         self.channel_max = 0
-        """How many channels the last node has allowed on it; 0: any number, or not known."""
+        """The most channels that the last node allowed on the connection, or 0 if unlimited or
+        unknown."""
 
     @property
     def node(self) -> HostPort:
-        """The node of the connection, or of the next one."""
+        """The node that is connected, or that will be tried next."""
         return self._options.nodes[self._next % len(self._options.nodes)]
 
     @property
     def is_connecting(self) -> bool:
-        """Whether a connection was needed, and no attempt has succeeded since."""
+        """Whether a connection has been requested and no attempt has succeeded yet."""
         return self._connecting_since is not None
 
     def is_cut_off(self) -> bool:
-        """Whether no node accepts a connection, and the last node has given the former one up.
+        """Return whether no node accepts a connection, and the last node must have dropped the old
+        one.
 
-        Until then that node may keep this server's deliveries, even if a firewall has reset this
-        end of the connection. A receiver at another server would get newer messages first.
+        Until its heartbeat timeout, that node may keep this server's deliveries, even if a firewall
+        has reset our end of the connection. If a receiver moved to another server earlier, it would
+        get newer messages first.
         """
         since = self._connecting_since
         if since is None:
@@ -123,7 +132,7 @@ class ClusterConnection:
         return now - since > _RECONNECT_GRACE and now - heard > READ_TIMEOUT
 
     def lacks_permission(self, error: BaseException) -> ClusterError:
-        """Return the error for a user to whom RabbitMQ denies something."""
+        """Return the error that explains how to grant the RabbitMQ user the missing permissions."""
         user, vhost = self._options.user, self._options.vhost
         command = shlex.join(["rabbitmqctl", "set_permissions", "-p", vhost, user, *[".*"] * 3])
         return ClusterError(
@@ -132,7 +141,7 @@ class ClusterConnection:
         )
 
     async def open(self) -> NodeConnection:
-        """Return the connection, made anew if it is lost.
+        """Return the connection, reconnecting if it was lost.
 
         Raises `ClusterError` if no node accepts one.
         """
@@ -140,7 +149,7 @@ class ClusterConnection:
             if self._connection is not None:
                 if not self._connection.is_closed:
                     return self._connection
-                self._next += 1  # that node may be gone
+                self._next += 1  # the last node may be down, so start with the next
             if self._connecting_since is None:
                 self._connecting_since = asyncio.get_running_loop().time()
             try:
@@ -154,7 +163,11 @@ class ClusterConnection:
             return self._connection
 
     async def _connect_to_any(self) -> NodeConnection:
-        """Try the nodes one after the other, and the next one also if one does not answer soon."""
+        """Connect to the first node that answers.
+
+        The nodes are tried in turn. If one doesn't answer within `_HEAD_START`, the next is tried
+        in parallel.
+        """
         nodes, now = self._options.nodes, asyncio.get_running_loop().time()
         left = deque(
             sorted(
@@ -190,7 +203,8 @@ class ClusterConnection:
         raise ClusterError(f"no RabbitMQ node lets this server in: {'; '.join(reasons)}")
 
     def _discard(self, connecting: asyncio.Task[NodeConnection]) -> None:
-        """End an attempt that nobody waits for, even if it succeeds."""
+        """Cancel a connection attempt that is no longer needed, and abort it if it
+        succeeds anyway."""
 
         def ended(task: asyncio.Task[NodeConnection]) -> None:
             self._discarded.discard(task)
@@ -202,14 +216,15 @@ class ClusterConnection:
         connecting.add_done_callback(ended)
 
     def leave(self) -> None:
-        """Close the connection at once, though it seems to work. The next is to another node."""
+        """Abort the connection although it seems to work, so that the next one goes to another
+        node."""
         if self._connection is not None:
             self._connection.abort()
 
     async def channel(self, *, confirms: bool = False) -> Channel:
         """Return a new channel; wait for the cluster if necessary.
 
-        Raises `Unavailable` if none can be had within the time-out.
+        Raises `Unavailable` if no channel can be opened within the timeout.
         """
         problem: BaseException | None = None
         try:
@@ -230,16 +245,17 @@ class ClusterConnection:
 
     @property
     def alarm(self) -> str | None:
-        """RabbitMQ's reason for reading no publishes on this connection; None if it reads them."""
+        """RabbitMQ's reason for blocking publishes on this connection, or None if they are not
+        blocked."""
         connection = self._connection
         return None if connection is None or connection.is_closed else connection.alarm
 
     def blocked(self) -> bool:
-        """Whether RabbitMQ has an alarm and reads no publishes."""
+        """Return whether RabbitMQ blocks publishes because of a memory or disk alarm."""
         return self.alarm is not None
 
     async def close(self) -> None:
-        """Close it for good."""
+        """Close the connection permanently."""
         self._closed = True
         if self._connection is not None:
             with suppress(*FAILURES):
@@ -259,12 +275,14 @@ class ClusterConnection:
             async with asyncio.timeout(_CONNECT_TIMEOUT):
                 await connection.connect()
         except (StopAsyncIteration, EOFError, PAMQPException) as error:
-            # aiormq lets these escape, as when a load balancer without backends closes at once.
+            # aiormq doesn't wrap these errors. They occur, for example, when a load balancer
+            # without backends closes the connection at once.
             raise ConnectionError("the connection ended before AMQP's login") from error
         return connection
 
     def _explain(self, error: BaseException) -> str:
-        """Return what went wrong and what to do, without the password."""
+        """Explain a failure to connect, and what to do about it. The text never has
+        the password."""
         options = self._options
         while isinstance(error.__cause__, OSError):
             error = error.__cause__

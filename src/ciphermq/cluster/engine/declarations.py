@@ -1,4 +1,4 @@
-"""Queues, exchanges and bindings in RabbitMQ itself: how they are declared, and what they hold."""
+"""Declares, deletes and counts queues, exchanges and bindings in RabbitMQ itself."""
 
 from __future__ import annotations
 
@@ -41,36 +41,40 @@ from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 EXPIRED: Final = "ciphermq.expired"
 """The queue to which RabbitMQ moves the expired messages of all other queues."""
 DUE: Final = "ciphermq.due"
-"""The queue to which RabbitMQ moves delayed batches after a part of their time."""
+"""The queue to which RabbitMQ moves a delayed batch after each stage of its delay."""
 DELAY: Final = "ciphermq.delay."
-"""Begins the names of the queues in which delayed batches wait, see `delays`."""
+"""The name prefix of the queues in which delayed batches wait. See `delays`."""
 FOREIGN: Final = "ciphermq.foreign"
-"""The queue of messages that no server has published."""
+"""The queue for messages that another program, not a CipherMQ server, has published."""
 
 _QUORUM: Final = {"x-queue-type": "quorum", "x-overflow": "reject-publish"}
 _NO_DELIVERY_LIMIT: Final = {"x-delivery-limit": 2**31 - 1}
-"""RabbitMQ 4 drops a message after 20 deliveries unless a queue says otherwise, and 3 doesn't know
-its -1. The servers count the delivery attempts."""
+"""Effectively turns RabbitMQ's delivery limit off, because the servers count delivery attempts
+themselves. RabbitMQ 4 drops a message after 20 deliveries by default. The value -1 (no limit) can't
+be used, because RabbitMQ 3 doesn't know it."""
 _EXPIRES: Final = {
     "x-dead-letter-exchange": "",
     "x-dead-letter-routing-key": EXPIRED,
     "x-dead-letter-strategy": "at-least-once",
 }
 _PROMPT_RETURN: Final = "x-consumer-disconnected-timeout"
-"""RabbitMQ 4.3 keeps a lost node's deliveries for so many ms, by default for longer than `order`
-waits for them. Older versions return them at once, and ignore this argument."""
+"""The queue argument for how many milliseconds RabbitMQ 4.3 waits before it requeues a lost node's
+deliveries. The default is longer than `order` waits for them. Older versions requeue them at once,
+and ignore this argument."""
 _COUNT_TTL: Final = 0.25
-"""Seconds for which a queue's counts are not asked again."""
+"""Seconds for which a queue's counts are cached."""
 _COUNT_INTERVAL: Final = 5.0
-"""Seconds between two counts of all queues, at least."""
+"""The minimum seconds between two counts of all queues."""
 _INTERVAL_FACTOR: Final = 10
-"""The interval is also at least this multiple of the time that a count takes."""
+"""The interval between two counts of all queues is also at least this many times as long as the
+last count took."""
 _DEFAULTS: Final = QueueSpec("")
 
-# RabbitMQ's reasons are distinguished by their beginnings: a client's name follows, which could
-# imitate any words, and after 255 bytes the text is cut off.
+# RabbitMQ's error texts are matched only by their beginnings. The rest contains a name that a
+# client chose, which could imitate any words, and the text is cut off after 255 bytes.
 _ABSENT: Final = ("NOT_FOUND - no queue", "NOT_FOUND - no exchange")
-"""RabbitMQ uses the same code, with another text, for a queue that it can't reach."""
+"""The texts for a queue or exchange that doesn't exist. The code NOT_FOUND alone is not enough,
+because RabbitMQ also uses it for a queue that it can't reach."""
 _OTHER_SETTINGS: Final = "PRECONDITION_FAILED - inequivalent arg"
 _AT_LIMIT: Final = "PRECONDITION_FAILED - cannot declare"
 
@@ -83,12 +87,15 @@ class _Counts(NamedTuple):
 
 
 def has_limit(spec: QueueSpec) -> bool:
-    """Whether the queue can be full."""
+    """Return whether the queue has its own limit on messages or bytes, and so can be full."""
     return (spec.max_messages, spec.max_bytes) != (_DEFAULTS.max_messages, _DEFAULTS.max_bytes)
 
 
 def exceeded(spec: QueueSpec) -> list[str]:
-    """Return the limits that RabbitMQ enforces and that were raised since the declaration."""
+    """Return the names of the limits that are now higher than when the queue was declared.
+
+    RabbitMQ still enforces the declared values.
+    """
     declared = spec.declared or spec
     return [
         member
@@ -98,9 +105,10 @@ def exceeded(spec: QueueSpec) -> list[str]:
 
 
 def arguments(spec: QueueSpec) -> dict[str, Any]:
-    """Return the arguments of a queue in RabbitMQ, where they can never change.
+    """Return the arguments with which a queue is declared in RabbitMQ. They can never change there.
 
-    They are those of its declaration, without the limits that another engine has raised since.
+    They come from the queue's original declaration. A limit that was raised while the queue was in
+    another engine is left out.
     """
     if spec.declared is not None:
         unlimited = {member: getattr(_DEFAULTS, member) for member in exceeded(spec)}
@@ -121,7 +129,8 @@ def arguments(spec: QueueSpec) -> dict[str, Any]:
 
 
 def explain(what: str, error: BaseException) -> Refused:
-    """Return the error for a client, with the cause for which RabbitMQ has refused `what`."""
+    """Turn RabbitMQ's `error` about the object `what` into an error that tells a client
+    the cause."""
     said = str(error)
     match error:
         case ChannelPreconditionFailed() if said.startswith(_AT_LIMIT):
@@ -149,7 +158,10 @@ def explain(what: str, error: BaseException) -> Refused:
 
 
 class Declarations:
-    """Declares and deletes, each on a channel of its own, which an error closes."""
+    """Declares, deletes and counts in RabbitMQ.
+
+    Each operation has its own channel, because an AMQP error closes the channel.
+    """
 
     def __init__(self, connection: ClusterConnection) -> None:
         self._connection = connection
@@ -159,13 +171,14 @@ class Declarations:
         self._wake = asyncio.Event()
         self._counter: asyncio.Task[None] | None = None
         self.on_count: Callable[[str, int], None] = lambda _name, _batches: None
-        """Is called with a queue's name and its waiting batches whenever it is counted."""
+        """A callback that gets a queue's name and its number of waiting batches after each count.
+        """
         self.on_missing: Callable[[str], None] = lambda _: None
-        """Is called with the name of a queue that can't be counted, since RabbitMQ lacks it."""
+        """A callback that gets the name of a queue that a count found missing in RabbitMQ."""
 
     @asynccontextmanager
     async def _channel(self, what: str) -> AsyncIterator[Channel]:
-        """Lend a channel, and explain why RabbitMQ refuses `what`."""
+        """Yield a new channel, and turn its errors into explanations about the object `what`."""
         channel = await self._connection.channel()
         try:
             yield channel
@@ -178,12 +191,14 @@ class Declarations:
 
     async def queue(self, spec: QueueSpec) -> None:
         """Declare a queue."""
-        # The servers' own queues need no order, and older servers declare them at their start.
+        # The servers' own queues don't get this argument. They need no order, and older servers
+        # declare them without it at their start.
         prompt = {} if spec.name.startswith(RESERVED) else {_PROMPT_RETURN: 0}
         try:
             await self._declare(spec.name, arguments(spec) | prompt)
         except PreconditionFailed as error:
-            # RabbitMQ 4.3 compares it, and a queue of an older server lacks it.
+            # A queue that an older server declared lacks this argument, and RabbitMQ 4.3 refuses
+            # the mismatch. In that case, declare the queue without it.
             if not str(error.__cause__).startswith(f"{_OTHER_SETTINGS} '{_PROMPT_RETURN}'"):
                 raise
             await self._declare(spec.name, arguments(spec))
@@ -198,7 +213,7 @@ class Declarations:
             await channel.exchange_declare(spec.name, exchange_type=spec.type.value, durable=True)
 
     async def exists(self, spec: QueueSpec | ExchangeSpec) -> bool:
-        """Whether a queue, or an exchange, of that name exists in RabbitMQ."""
+        """Return whether a queue or an exchange with this name exists in RabbitMQ."""
         is_queue = isinstance(spec, QueueSpec)
         what = f"{'queue' if is_queue else 'exchange'} {spec.name!r}"
         try:
@@ -212,10 +227,13 @@ class Declarations:
         return True
 
     async def check(self, spec: QueueSpec | ExchangeSpec) -> None:
-        """Raise `PreconditionFailed` if it exists with other settings; declare nothing new."""
+        """Raise `PreconditionFailed` if the queue or exchange exists with other settings.
+
+        Nothing new is declared.
+        """
         if not await self.exists(spec):
             return
-        # Declaring what exists compares the settings, and changes nothing.
+        # Declaring an existing object only compares its settings, and changes nothing.
         await (self.queue(spec) if isinstance(spec, QueueSpec) else self.exchange(spec))
 
     async def delete_queue(self, name: str) -> int:
@@ -251,7 +269,8 @@ class Declarations:
     async def counts(self, name: str) -> tuple[int, int]:
         """Return how many batches wait in RabbitMQ, and how many consumers a queue has there.
 
-        Both are 0 if the queue's leader is slow. Use `exact_counts` for a destructive decision.
+        RabbitMQ reports 0 for both if the queue's leader is slow. So use `exact_counts` before
+        deleting anything.
         """
         async with self._channel(f"queue {name!r}") as channel:
             found = await channel.queue_declare(name, passive=True)
@@ -259,7 +278,7 @@ class Declarations:
 
     @asynccontextmanager
     async def probe(self, name: str) -> AsyncIterator[QueueProbe]:
-        """Lend a probe of a queue."""
+        """Yield a `QueueProbe` of the queue, on its own channel."""
         async with self._channel(f"queue {name!r}") as channel:
             probe = QueueProbe(channel, name)
             try:
@@ -268,14 +287,15 @@ class Declarations:
                 await probe.leave()
 
     async def exact_counts(self, name: str) -> ExactCounts:
-        """Return the counts of a queue's leader, however long it takes; see `probe`."""
+        """Return the counts that the queue's leader reports, waiting for it if needed.
+        See `probe`."""
         async with self.probe(name) as probe:
             return await probe.counts()
 
     def recent_counts(self, name: str) -> tuple[int, int]:
         """Return the last known numbers of waiting batches and of other servers' consumers.
 
-        Old numbers are asked again, for the next call.
+        If the numbers are stale, a new count is started in the background for the next call.
         """
         found = self._counts.get(name, _Counts(0, 0, 0))
         if time.monotonic() - found.at > _COUNT_TTL:
@@ -284,7 +304,8 @@ class Declarations:
         return found.batches, found.consumers
 
     def start_counting(self, names: Callable[[], list[str]], here: Callable[[str], int]) -> None:
-        """Count what is asked for at once, and all queues from time to time.
+        """Start the background task that counts requested queues at once, and all queues
+        periodically.
 
         `here` returns how many of RabbitMQ's consumers of a queue are this server's.
         """
@@ -292,7 +313,7 @@ class Declarations:
         self._counter = asyncio.get_running_loop().create_task(restarting(self._count, names))
 
     async def recount(self, name: str) -> None:
-        """Bring `recent_counts` up to date, after a change whose result a client will look at."""
+        """Count a queue now, so that `recent_counts` shows a client the result of its change."""
         await self._count_these({name})
 
     async def _count(self, names: Callable[[], list[str]]) -> None:
@@ -313,9 +334,12 @@ class Declarations:
                 all_at = loop.time() + max(_COUNT_INTERVAL, _INTERVAL_FACTOR * took)
 
     async def _count_these(self, names: set[str]) -> None:
-        """Count on one channel; a queue that is gone closes it."""
+        """Count the queues on one channel. A missing queue closes the channel, so another is
+        opened."""
         left = 0
-        while 0 < len(names) != left:  # without a channel none is counted, until the next round
+        # Stop if a pass counts nothing, as when no channel can be opened. The next round tries
+        # again.
+        while 0 < len(names) != left:
             left = len(names)
             name = ""
             try:

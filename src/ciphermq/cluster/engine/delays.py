@@ -1,9 +1,10 @@
-"""Where delayed batches wait in RabbitMQ.
+"""Delays batches in RabbitMQ, with a ladder of queues whose messages expire.
 
-A quorum queue lets messages expire only in their order. So there is a queue for each of some times:
-1, 2, 4 … seconds. A batch waits in the one with the longest time that ends before the batch is due.
-It then expires into the queue `DUE`, and a server sends it on: to the next such queue or, during
-the last second, to its own. Whoever reads it there holds it back until it is due.
+A quorum queue expires messages only in queue order, so one queue can't hold different delays.
+Instead there is a queue for each of the times 1, 2, 4 … seconds. A batch waits in the queue with
+the longest time that ends before the batch is due. It then expires into the queue `DUE`, and a
+server forwards it to the next delay queue or, in the last second, to its destination. The server
+that reads it there holds it back until it is due.
 """
 
 from __future__ import annotations
@@ -41,9 +42,9 @@ _LEVELS: Final = int(limits.MAX_DELAY + limits.CLOCK_SKEW).bit_length()
 QUEUES: Final = tuple(
     QueueSpec(f"{DELAY}{1 << level}", ttl_ms=_SECOND << level) for level in range(_LEVELS)
 )
-"""The queues with a time each, the shortest first."""
+"""The delay queues, from the shortest delay to the longest."""
 _RETRY_DELAY_MS: Final = 1500
-"""The further delay of a batch whose queue is full."""
+"""How much longer a due batch is delayed if its destination queue is full."""
 _MAX_KNOWN: Final = 10_000
 """How many forwarded messages are remembered, to deduplicate RabbitMQ's redeliveries."""
 
@@ -51,13 +52,13 @@ _log = get_logger("engine")
 
 
 def next_queue(left_ms: int) -> QueueSpec | None:
-    """Return where a batch waits that is due in `left_ms`; None: in its own queue."""
+    """Return the delay queue for a batch that is due in `left_ms`, or None if that is under 1 s."""
     level = (left_ms // _SECOND).bit_length() - 1 if left_ms > 0 else -1
     return QUEUES[min(level, _LEVELS - 1)] if level >= 0 else None
 
 
 class DelayedBatches:
-    """Sends delayed batches to where they wait, and on from there."""
+    """Publishes delayed batches to the delay queues, and forwards them from there."""
 
     def __init__(
         self, publisher: ConfirmedPublisher, repair: TopologyRepair, clock: BrokerClock
@@ -66,17 +67,18 @@ class DelayedBatches:
         self._repair = repair
         self._clock = clock
         self._refusing: set[str] = set()
-        """The queues that have refused their last batch."""
+        """The delay queues that refused the last batch sent to them."""
         self._sent = 0
         self._server = secrets.token_hex(4)
-        """Part of each message id, since two messages that carry the same batch need different
-        ids."""
+        """A random part of each message id, because two messages that carry the same batch need
+        different ids."""
         self._sent_on: dict[str, asyncio.Task[None]] = {}
 
     async def send(self, sealed: Sealed, state: BatchState, names: list[str]) -> None:
-        """Publish a batch to where it waits next, on its way to the queues `names`.
+        """Publish a batch to its next delay queue or, if it is nearly due, to the queues `names`.
 
-        Raises `Unavailable` if it can't wait there now. Other errors concern the queues `names`.
+        Raises `Unavailable` if the delay queue can't take the batch now. Any other error is about
+        the queues `names`.
         """
         self._sent += 1
         now, message_id = self._clock.time_of_day(), f"{state.id}.{self._server}.{self._sent}"
@@ -98,7 +100,8 @@ class DelayedBatches:
                 self._refusing.discard(waits.name)
             await self._publisher.publish(sealed, properties, exchange="", key=waits.name)
         except (BadRequest, NotFound, PreconditionFailed, QueueFull, Unroutable) as error:
-            # The queue has no leader, or somebody has deleted it: the next attempt declares it.
+            # The delay queue has no leader, or somebody has deleted it. The next attempt declares
+            # it again.
             self._refusing.add(waits.name)
             with Uncertainty(error.maybe_stored):
                 raise Unavailable(f"no batch can be delayed now: {error}") from error
@@ -106,12 +109,12 @@ class DelayedBatches:
     async def send_on(
         self, message_id: str, sealed: Sealed, state: BatchState, names: list[str]
     ) -> None:
-        """Publish a batch that has waited for a part of its time.
+        """Forward a batch that has waited for one stage of its delay.
 
-        When the channel is lost meanwhile, RabbitMQ delivers the same message again. It is not sent
-        twice then.
+        If the channel is lost meanwhile, RabbitMQ redelivers the same message. It is recognised by
+        `message_id`, and not forwarded twice.
 
-        Raises `Unavailable` if it must be tried again.
+        Raises `Unavailable` if the caller must try again.
         """
         sending = self._sent_on.get(message_id)
         if sending is None:
@@ -136,6 +139,7 @@ class DelayedBatches:
                 if any([await self._repair.queue(name) for name in names]):
                     raise Unavailable(str(error)) from error
                 _log.warning("a delayed batch is dropped: its queue was deleted", queue=names[0])
-        except Refused as error:  # also if a limit is lower now
+        # Retry after any refusal, even of a limit that was lowered meanwhile.
+        except Refused as error:
             self._sent_on.pop(message_id, None)
             raise Unavailable(str(error)) from error

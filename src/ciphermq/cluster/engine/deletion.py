@@ -1,9 +1,10 @@
 """Deletes a queue only if it is empty or unused, which RabbitMQ can't do for a quorum queue.
 
-A `QueueProbe` decides. Other servers publish meanwhile, until they hear of the `DeletionFence`, and
-released ones never do. So the queue may get a batch between that decision and the deletion. The
-probe consumes the queue to its end, and so receives such a batch. The queue is then declared again,
-the batch is put back, and the client gets the error that the queue was not empty.
+A `QueueProbe` decides whether the queue is empty. But other servers keep publishing until they hear
+of the `DeletionFence`, and servers of earlier releases ignore the fence. So a batch may arrive
+between the decision and the deletion. The probe consumes from the queue until it is deleted, and so
+receives such a batch. The queue is then declared again, the batch is put back, and the client is
+told that the queue was not empty.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ from ciphermq.server.broker.queues import Queue
 from ciphermq.server.engine.clock import BrokerClock
 
 _RELEASE_TIMEOUT: Final = 3.0
-"""Seconds to wait for consumers to go: a server keeps its own for a second after its client's."""
+"""Seconds to wait for the queue's consumers to go. A server keeps its RabbitMQ consumer for a
+second after its client's consumer has ended."""
 _POLL_INTERVAL: Final = 0.1
 
 _log = get_logger("engine")
@@ -76,7 +78,8 @@ class ConditionalDeletion:
         Raises `PreconditionFailed` unless the conditions hold for certain, `NotFound`, and
         `Unavailable`.
         """
-        # The client's disconnection must not end this between the deletion and the rescue.
+        # The work is shielded, so that a client's disconnection can't stop it after the deletion
+        # and before late batches are put back.
         task = self._tasks.track(self._delete(queue, if_empty=if_empty, if_unused=if_unused))
         return await asyncio.shield(task)
 
@@ -93,7 +96,8 @@ class ConditionalDeletion:
     async def _require_unused(self, name: str) -> None:
         if consumers := (await self._declarations.exact_counts(name)).consumers:
             raise _in_use(name, consumers)
-        # RabbitMQ doesn't know a consumer that has begun at a paused reader.
+        # Check this server again, because RabbitMQ doesn't see a consumer that has started on a
+        # paused reader.
         self._check_here(name, if_empty=False, if_unused=True)
 
     def _check_here(self, name: str, *, if_empty: bool, if_unused: bool) -> None:
@@ -106,12 +110,16 @@ class ConditionalDeletion:
 
     @asynccontextmanager
     async def _without_readers(self, name: str) -> AsyncIterator[None]:
-        """Pause this server's readers, so that RabbitMQ counts only the readers that hold
-        messages."""
+        """Pause this server's readers of a queue during the block, and requeue their waiting
+        batches.
+
+        RabbitMQ then counts a reader as a consumer only if its client holds messages.
+        """
         readers = self._readers.of(name)
         try:
             for reader in readers:
-                with suppress(Refused, *FAILURES):  # a lost channel has returned everything
+                # If the channel is lost, RabbitMQ requeues everything anyway.
+                with suppress(Refused, *FAILURES):
                     await reader.stop()
                 await self._returns.requeue_ready(reader)
                 await reader.flush()
@@ -137,14 +145,16 @@ class ConditionalDeletion:
         async def delete(spec: QueueSpec) -> None:
             async with self._declarations.probe(name) as probe:
                 _require_empty(name, await probe.counts(), if_unused=if_unused)
-                # Only now: a refusal is not to disturb senders.
+                # Raise the fence only after the first check, so that a deletion that is refused
+                # anyway doesn't disturb senders.
                 deletion = await fence.enter_async_context(self._fence.around(name))
                 _require_empty(name, await probe.counts(), if_unused=if_unused)
                 self._check_here(name, if_empty=True, if_unused=if_unused)
                 deletion.outcome = DeletionOutcome.UNKNOWN
                 await self._delete_behind(probe, name, late)
             if late:
-                # Still under the lock, or another server would report the queue as lost.
+                # Declare the queue again while still holding the lock. Otherwise another server
+                # could find it missing and report it as lost.
                 await self._declarations.queue(spec)
                 raise _not_empty(name, len(late))
             deletion.outcome = DeletionOutcome.DELETED
@@ -162,16 +172,16 @@ class ConditionalDeletion:
     async def _delete_behind(
         self, probe: QueueProbe, name: str, late: list[DeliveredMessage]
     ) -> None:
-        """Delete a queue in RabbitMQ; add to `late` the messages that arrived since it was
+        """Delete a queue in RabbitMQ, and add to `late` the messages that arrived after it was
         empty."""
         try:
             await self._declarations.delete_queue(name)
             await probe.wait_for_deletion()
-        finally:  # without an answer, it may be deleted all the same
+        finally:  # even if RabbitMQ didn't answer, it may have deleted the queue
             late += probe.received
 
     async def _rescue(self, name: str, late: list[DeliveredMessage]) -> None:
-        """Publish again what was confirmed while the queue was being deleted."""
+        """Republish the batches that RabbitMQ confirmed while the queue was being deleted."""
         until_done = self._tasks.until_done
         try:
             if await until_done(partial(self._repair.queue, name, rebind=True)):
@@ -193,7 +203,7 @@ class ConditionalDeletion:
             properties = messages.properties(state, message_id, expires_in_ms=left_ms, copies=[])
         try:
             await self._publisher.publish(message.body, properties, exchange="", key=name)
-        except QueueFull as error:  # until somebody receives
+        except QueueFull as error:  # retry until a receiver makes space
             raise Unavailable(str(error)) from error
 
 

@@ -1,16 +1,19 @@
-"""Reports to the other servers which batches this one retains after RabbitMQ's `consumer_timeout`.
+"""Tells the other servers which batches this server retains after RabbitMQ's `consumer_timeout`.
 
-RabbitMQ may deliver such a batch to another server before this one has heard of the timeout. So:
+After such a timeout, RabbitMQ may redeliver a batch to another server before this server has even
+heard of the timeout. So the servers follow these steps:
 
-1. A server reports the queues in which it has held a delivery for a second or more: they are
-   *slow*. Only there can a timeout come.
-2. A server that gets a redelivery from a slow queue asks the servers that reported the queue.
+1. A server reports the queues in which it has held a delivery for a second or more. These queues
+   are called *slow*. A timeout can only occur in a slow queue.
+2. A server that gets a redelivery from a slow queue asks the servers that reported the queue
+   whether they retain it.
 3. Each server that is asked makes a round trip to its node on every channel of that queue, to learn
-   of any timeout. Then it reports the batches that it retains, and those settled since.
+   of any timeout. It then reports the batches that it retains, and the batches that it has settled
+   since.
 
-Each report contains the server's whole state, and is repeated every second, so a lost one does no
-harm. A server that stops reporting is forgotten. A failure here can duplicate messages, but loses
-none.
+Each report contains the server's whole state, and is repeated every second, so a lost report does
+no harm. A server that stops reporting is forgotten. A failure here can duplicate messages, but
+can't lose any.
 """
 
 from __future__ import annotations
@@ -32,16 +35,18 @@ from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 
 _NOTICE: Final = "claims "
-"""Begins a report among the servers' notices. Older servers ignore it."""
+"""The prefix that marks a notice as a report. Older servers ignore such notices."""
 _REPORT_INTERVAL: Final = 1.0
 """Seconds between two reports."""
 _MAX_MISSED: Final = 5
-"""Intervals without a report after which a server counts as gone. After a crash, the batches of its
-slow queues wait for so long."""
+"""Intervals without a report after which a server counts as gone. After a server's crash, the
+batches of its slow queues are held up for this long."""
 _ANSWER_TIMEOUT: Final = 30.0
-"""Seconds to wait for a server that reports and does not answer: it may get no notices."""
+"""Seconds to wait for an answer from a server that still sends reports. That server may be unable
+to receive notices."""
 _MAX_DONE: Final = 50_000
-"""Settled batches that are remembered until RabbitMQ delivers them again, in some 7 MB."""
+"""How many settled batches are remembered, to recognise them when RabbitMQ redelivers them. They
+take about 7 MB."""
 
 
 class _Report(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -53,11 +58,11 @@ class _Report(msgspec.Struct, frozen=True, omit_defaults=True):
     done: tuple[str, ...] = ()
     """The batches settled since the last report."""
     question: int = 0
-    """The number of its latest question."""
+    """The number of the reporting server's latest question."""
     about: frozenset[str] = frozenset()
-    """The queues of all its open questions."""
+    """The queues that the reporting server's open questions are about."""
     answered: dict[str, int] = {}
-    """The latest question of each other server that this report answers."""
+    """For each other server, the number of its latest question that this report answers."""
 
 
 @dataclass
@@ -69,7 +74,7 @@ class _OtherServer:
 
 
 class Claimant(Protocol):
-    """This server's deliveries, as its reports need them."""
+    """The interface that `ServerClaims` needs from this server's deliveries."""
 
     def tick(self) -> None:
         """Note which queues are slow. This is called once in each interval."""
@@ -78,14 +83,14 @@ class Claimant(Protocol):
         """Return the slow queues, and the batches that are retained."""
 
     async def catch_up(self, queues: Collection[str]) -> None:
-        """Return once every timeout so far in these queues is known."""
+        """Wait until this server knows of every timeout that has occurred in these queues."""
 
     def review(self) -> None:
-        """Act on what `ServerClaims` knows now."""
+        """Reconsider the parked deliveries, because `ServerClaims` may have new information."""
 
 
 class ServerClaims:
-    """Sends this server's reports, and knows those of the others."""
+    """Sends this server's reports, and keeps track of the other servers' reports."""
 
     def __init__(self, here: Claimant, tasks: EngineTasks) -> None:
         self._here = here
@@ -96,7 +101,8 @@ class ServerClaims:
         self._unreported: list[str] = []
         self._question = 0
         self._open: dict[int, tuple[str, asyncio.Event]] = {}
-        """This server's questions by number: the queue, and an event set when all have answered."""
+        """This server's open questions by number. Each has its queue, and an event that is set when
+        all servers have answered."""
         self._due = asyncio.Event()
         self._sending = asyncio.Lock()
         self._reporting = False
@@ -105,7 +111,7 @@ class ServerClaims:
         self._channel: Channel | None = None
 
     def start(self, connection: ClusterConnection, exchange: str) -> None:
-        """Begin to report to the exchange of the servers' notices."""
+        """Start sending reports to `exchange`, which carries the servers' notices."""
         self._destination = connection, exchange
         self._tasks.start(restarting(self._tick))
         self._tasks.start(restarting(self._report_when_due))
@@ -113,23 +119,24 @@ class ServerClaims:
     # --- what is known ------------------------------------------------------------------------
 
     def __bool__(self) -> bool:
-        """Whether anything is known of any batch or queue."""
+        """Return whether any other server is reporting, or any settled batch is remembered."""
         return bool(self._others or self._done)
 
     def is_done(self, key: str) -> bool:
-        """Whether a batch was settled at any server."""
+        """Return whether any server has settled a batch that RabbitMQ may redeliver."""
         return key in self._done
 
     def is_kept(self, key: str) -> bool:
-        """Whether another server keeps a batch."""
+        """Return whether another server retains a batch."""
         return any(key in each.report.kept for each in self._others.values())
 
     def is_slow(self, queue: str) -> bool:
-        """Whether another server may have had a timeout in a queue."""
+        """Return whether another server may have had a timeout in a queue."""
         return any(queue in each.report.slow for each in self._others.values())
 
     async def ask(self, queue: str) -> None:
-        """Return when the other servers have reported all their timeouts in a queue until now."""
+        """Wait until the other servers have reported every timeout that they have had in
+        a queue."""
         if not self.is_slow(queue):
             return
         number = self._question = self._question + 1
@@ -144,7 +151,7 @@ class ServerClaims:
             del self._open[number]
 
     def settled(self, keys: Collection[str]) -> None:
-        """Note that batches are settled, though RabbitMQ will deliver them again."""
+        """Record that batches are settled, although RabbitMQ will redeliver them."""
         self._remember(keys)
         self._unreported += keys
         del self._unreported[:-_MAX_DONE]
@@ -158,7 +165,7 @@ class ServerClaims:
     # --- the others' reports ------------------------------------------------------------------
 
     def hear(self, notice: str) -> None:
-        """Take any notice of a server."""
+        """Handle another server's report. Ignore other notices."""
         if not notice.startswith(_NOTICE):
             return
         try:
@@ -196,7 +203,8 @@ class ServerClaims:
         while True:
             await asyncio.sleep(_REPORT_INTERVAL)
             self._here.tick()
-            # Intervals are counted, not seconds: if this server was stalled, reports wait for it.
+            # Count missed intervals rather than seconds. If this server itself was stalled, the
+            # others' reports are still waiting to be read.
             for name, other in list(self._others.items()):
                 other.missed += 1
                 if other.missed > _MAX_MISSED:
@@ -211,7 +219,7 @@ class ServerClaims:
             await self.report()
 
     async def report(self) -> None:
-        """Send a report, if there is anything to say and RabbitMQ takes it."""
+        """Send a report if there is anything to say, unless RabbitMQ is blocking publishes."""
         async with self._sending:
             if self._destination is None or not (self._reporting or self._has_news()):
                 return
@@ -219,8 +227,8 @@ class ServerClaims:
             if connection.blocked():
                 return
             with suppress(Refused, *FAILURES):  # the next interval tries again
-                # Without confirms: a confirm waits for the node of each server, and the publisher
-                # would take that for a fault of its own node.
+                # Reports are sent without confirms. A confirm would wait for every server's node,
+                # and the publisher would blame such a delay on its own node.
                 if self._channel is None or self._channel.is_closed:
                     self._channel = await connection.channel()
                 report = self._present_report()

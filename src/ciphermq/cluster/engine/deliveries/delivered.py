@@ -21,11 +21,12 @@ from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.queue_state import log_abandoned
 
 _MAX_SETTLED: Final = 4096
-"""How many of the last settled batches are remembered, since their acks may be on their way."""
+"""How many recently settled batches are remembered, because their acks may not have reached
+RabbitMQ yet."""
 
 
 class Acknowledger(Protocol):
-    """Something to which RabbitMQ has delivered messages."""
+    """An object that acknowledges deliveries to RabbitMQ: a reader, or a `KeptBatch`."""
 
     @property
     def channel(self) -> object:
@@ -35,18 +36,18 @@ class Acknowledger(Protocol):
         """Acknowledge the delivery with this tag."""
 
     async def flush(self) -> None:
-        """Wait until RabbitMQ has read all that was acknowledged."""
+        """Wait until RabbitMQ has read all acks that were sent."""
 
 
 class Origin(NamedTuple):
-    """Where a batch came from, and as what."""
+    """The RabbitMQ delivery that brought a batch, and the batch's state at that time."""
 
     reader: Acknowledger
     tag: int
     state: BatchState
     queue: str
     at_ms: int
-    """When it came."""
+    """When the delivery arrived."""
     message_id: str | None
 
     @property
@@ -56,7 +57,7 @@ class Origin(NamedTuple):
 
 
 def delivery_key(queue: str, message_id: str | None, state: BatchState) -> str:
-    """Return a key that is the same at all servers for each delivery of a message.
+    """Return a key for a RabbitMQ message that is the same for every delivery, at every server.
 
     A batch's id is not enough: its sender chooses it, and the republished remainder of a batch has
     the same id.
@@ -65,7 +66,8 @@ def delivery_key(queue: str, message_id: str | None, state: BatchState) -> str:
 
 
 class KeptBatch:
-    """The `Acknowledger` of a batch whose channel has timed out, see `timeouts`."""
+    """The `Acknowledger` of a batch that is retained after its channel timed out.
+    See `timeouts`."""
 
     def __init__(self, seq: int, origin: Origin, on_ack: Callable[[KeptBatch], None]) -> None:
         self.seq = seq
@@ -75,11 +77,12 @@ class KeptBatch:
 
     @property
     def channel(self) -> object:
-        """None, which never changes."""
+        """Always None, because a retained batch has no channel."""
         return None
 
     def ack(self, tag: int) -> None:
-        """Have the batch acknowledged wherever RabbitMQ delivers it again."""
+        """Report the batch as settled, so that whichever reader gets its redelivery acknowledges
+        it."""
         self._on_ack(self)
 
     async def flush(self) -> None:
@@ -87,10 +90,10 @@ class KeptBatch:
 
 
 class V1Acks:
-    """The readers that are about to acknowledge messages of 1.x.
+    """Delays the confirmation of 1.x acks until RabbitMQ has read them.
 
-    A client of 1.x has no Inbox to drop a redelivered message. So its ack is
-    confirmed when RabbitMQ has read it: then a crash of this server can't undo it.
+    A 1.x client has no Inbox to drop a redelivered message. So its ack is confirmed only once
+    RabbitMQ has read it, when a crash of this server can no longer undo it.
     """
 
     def __init__(self) -> None:
@@ -99,15 +102,16 @@ class V1Acks:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def __bool__(self) -> bool:
-        """Whether there are any."""
+        """Return whether any reader has 1.x acks to flush."""
         return bool(self._readers)
 
     def add(self, reader: Acknowledger) -> None:
-        """Note that a message is acknowledged."""
+        """Record that `reader` is acknowledging a 1.x message."""
         self._readers[reader] = None
 
     def read_after(self, outcome: asyncio.Future[Any]) -> asyncio.Future[Any]:
-        """Return the outcome of an ack when RabbitMQ has read all acks of this moment, too."""
+        """Return a future that is done when `outcome` is, and RabbitMQ has read the
+        pending acks."""
         if self._read is None:
             loop = asyncio.get_running_loop()
             self._read = loop.create_future()
@@ -118,7 +122,8 @@ class V1Acks:
         readers, self._readers, self._read = self._readers, {}, None
 
         async def flush() -> None:
-            # A lost connection is no error: the message comes again, and its client acks it again.
+            # A lost connection is not an error here. The message is redelivered, and its client
+            # acks it again.
             await asyncio.gather(*(each.flush() for each in readers), return_exceptions=True)
             read.set_result(None)
 
@@ -128,7 +133,9 @@ class V1Acks:
 
 
 class DeliveredBatches:
-    """The broker's `JournalPort`, without a journal, and the dispatch's storage.
+    """Holds the delivered batches in memory, in place of the broker's journal.
+
+    It implements `JournalPort` for the broker, and the storage interface for the dispatch.
 
     The broker's records need not be stored: RabbitMQ redelivers any message that a server forgets.
     """
@@ -143,23 +150,24 @@ class DeliveredBatches:
         self.events: list[Event] = []
         self.acked = self.dead = 0
         self.on_move: Callable[[], None] = _ignore
-        """Is called when the broker moves messages to other queues."""
+        """A callback for when the broker moves messages to other queues."""
         self.on_manifest: Callable[[StoredBatch, Origin], None] = _acknowledge
-        """Is called when a message that may be a manifest is settled, and acknowledges it."""
+        """A callback for when a message that may be a manifest is settled. It must acknowledge the
+        message."""
         self.v1_acks = V1Acks()
 
     @property
     def failure(self) -> Exception | None:
-        """None, since the engine waits for a lost cluster."""
+        """Always None. The engine waits for a lost cluster instead of failing."""
         return None
 
     @property
     def size(self) -> int:
-        """The bytes in memory."""
+        """The total bytes of the batches in memory."""
         return sum(map(len, self._bodies.values()))
 
     def add(self, sealed: Sealed, origin: Origin) -> int:
-        """Keep a delivered batch; return its seq."""
+        """Store a delivered batch, and return its sequence number (seq)."""
         self.last_lsn += 1
         self._bodies[self.last_lsn] = sealed
         self._origins[self.last_lsn] = origin
@@ -167,11 +175,12 @@ class DeliveredBatches:
         return self.last_lsn
 
     def origin(self, batch: StoredBatch) -> Origin | None:
-        """Return where the batch came from; None if that is gone."""
+        """Return the delivery that brought the batch, or None if it was settled or disowned."""
         return self._origins.get(batch.seq)
 
     def disown(self, seq: int) -> Origin | None:
-        """Forget where a batch came from, so that it isn't acknowledged; return it."""
+        """Remove and return a batch's origin, so that settling the batch sends no ack
+        to RabbitMQ."""
         origin = self._origins.pop(seq, None)
         if origin is not None:
             of_reader = self._by_reader[origin.reader]
@@ -181,8 +190,7 @@ class DeliveredBatches:
         return origin
 
     def disown_all(self, reader: Acknowledger) -> list[int]:
-        """Forget the origins of a reader's batches after its channel is lost; return their
-        seqs."""
+        """Disown all batches of a reader whose channel is lost, and return their seqs."""
         seqs = list(self._by_reader.get(reader, ()))
         for seq in seqs:
             self.disown(seq)
@@ -191,7 +199,8 @@ class DeliveredBatches:
     # --- after a timeout of RabbitMQ ----------------------------------------------------------
 
     def keep(self, reader: Acknowledger, on_ack: Callable[[KeptBatch], None]) -> list[KeptBatch]:
-        """Detach the batches of a reader from its channel."""
+        """Detach a reader's batches from its timed-out channel, and return them as `KeptBatch`
+        objects."""
         kept = []
         for seq in self._by_reader.pop(reader, ()):
             kept.append(batch := KeptBatch(seq, self._origins[seq], on_ack))
@@ -200,11 +209,11 @@ class DeliveredBatches:
         return kept
 
     def holds(self, kept: KeptBatch) -> bool:
-        """Whether a batch is still here, and without a channel."""
+        """Return whether a retained batch is still unsettled and without a channel."""
         return kept in self._by_reader
 
     def resume(self, kept: KeptBatch, tag: int) -> None:
-        """Attach a batch to the delivery by which its reader has got it again."""
+        """Attach a retained batch to its redelivery `tag`, on its reader's new channel."""
         del self._by_reader[kept]
         self._origins[kept.seq] = self._origins[kept.seq]._replace(reader=kept.reader, tag=tag)
         self._by_reader.setdefault(kept.reader, {})[kept.seq] = None
@@ -216,7 +225,7 @@ class DeliveredBatches:
     # --- for the broker -----------------------------------------------------------------------
 
     def append(self, kind: int, meta: bytes, payload: Sealed | None = None) -> int:
-        """Number a record."""
+        """Return a sequence number for a record, without storing the record."""
         self.last_lsn += 1
         if kind == RecordKind.DEAD:
             self.on_move()
@@ -233,8 +242,8 @@ class DeliveredBatches:
             self.v1_acks.add(origin.reader)
         elif batch.count == 1 and may_be_manifest(batch.id):
             self.on_manifest(batch, origin)
-            # A retained batch can't wait for the database: another server would deliver it
-            # meanwhile.
+            # Normally `on_manifest` acks later, after updating the database. A retained batch can't
+            # wait for that, because another server would deliver it meanwhile.
             if not isinstance(origin.reader, KeptBatch):
                 return
         origin.reader.ack(origin.tag)
@@ -263,7 +272,7 @@ class DeliveredBatches:
         return self._bodies.get(seq)
 
     def load(self, batch: StoredBatch) -> asyncio.Future[Sealed]:
-        """Return a batch's bytes as a future that is done."""
+        """Return a batch's bytes in a future that is already done."""
         future: asyncio.Future[Sealed] = asyncio.get_running_loop().create_future()
         future.set_result(self._bodies[batch.seq])
         return future

@@ -29,9 +29,9 @@ from ciphermq.server.broker.message_kinds import foreign_kind, is_foreign
 from ciphermq.server.broker.queues import Queue, QueueEntry
 
 _REORDER_TIMEOUT: Final = 2.0
-"""Seconds that a batch waits for an earlier one of its sender, see `order`."""
+"""Seconds that a batch waits for its sender's previous batch. See `order`."""
 _POLL_INTERVAL: Final = 0.25
-"""Seconds between two checks for a consumer of a lost channel."""
+"""Seconds between two checks whether RabbitMQ still counts a lost channel's consumer."""
 
 _Delivered = tuple[DeliveredMessage, BatchState]
 
@@ -39,7 +39,7 @@ _log = get_logger("engine")
 
 
 class DeliveryIntake:
-    """The messages that RabbitMQ gives to this server's readers."""
+    """Handles the messages that RabbitMQ delivers to this server's readers."""
 
     def __init__(
         self,
@@ -54,7 +54,11 @@ class DeliveryIntake:
         is_duplicate: Callable[[QueueEntry], bool],
         wake: Callable[[], None],
     ) -> None:
-        """`is_duplicate`: whether a manifest has come before. `wake`: deliver to clients."""
+        """Connect the intake to the engine's other parts.
+
+        `is_duplicate` says whether a manifest has arrived before. `wake` starts a round of
+        deliveries to clients.
+        """
         self._broker = broker
         self._store = store
         self._topology = topology
@@ -67,7 +71,7 @@ class DeliveryIntake:
         self.timeouts = ConsumerTimeouts(store, tasks, self._hand_over_admitted)
 
     def take(self, reader: QueueReader, message: DeliveredMessage) -> None:
-        """Take a message from the queue that the reader reads."""
+        """Handle a message that RabbitMQ has delivered to `reader`."""
         if reader.key == EXPIRED:
             self._on_expired(reader, message)
         elif reader.key == DUE:
@@ -101,14 +105,17 @@ class DeliveryIntake:
             return
         if not order.watched:
             self._hold_until(now + _REORDER_TIMEOUT, reader, order)
-        reader.adjust()  # the awaited batch may not fit the prefetch otherwise
+        reader.adjust()  # raise the prefetch, or the awaited batch may never be delivered
 
     def _hold_until(self, end: float, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
         order.watched = True
         asyncio.get_running_loop().call_at(end, self._check_held, reader, order)
 
     def _check_held(self, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
-        """Stop reordering at the timeout: another consumer may have got the missing batch."""
+        """Release the held batches when their wait times out.
+
+        The batch that they wait for may have gone to another consumer, and then never arrives here.
+        """
         order.watched = False
         if not order or reader.order is not order or reader.closed:
             return
@@ -123,21 +130,25 @@ class DeliveryIntake:
     async def _wait_for_former_consumer(
         self, reader: QueueReader, order: ArrivalOrder[_Delivered], since: float
     ) -> None:
-        """Hold back for as long as the earlier batch may be with a consumer of a lost channel.
+        """Keep holding batches back while a lost channel's consumer may still have the missing
+        batch.
 
-        A node that hangs while it stops keeps such consumers for many seconds.
+        If a node hangs while it shuts down, RabbitMQ keeps its consumers for many seconds.
         """
         timeout = _POLL_INTERVAL
 
         def waits() -> bool:
             return bool(order) and order.since == since and reader.order is order
 
-        with suppress(Refused, *FAILURES):  # a lost channel has ended this order
+        # If the channel is lost, this reordering has ended anyway.
+        with suppress(Refused, *FAILURES):
             while waits() and await reader.has_former_consumer():
                 timeout = _REORDER_TIMEOUT
                 await asyncio.sleep(_POLL_INTERVAL)
             if waits():
-                await reader.get()  # if the consumers' prefetch is used up, nothing else arrives
+                # Fetch explicitly, because nothing else arrives if the consumers' prefetch is used
+                # up.
+                await reader.get()
                 await asyncio.sleep(timeout)
         if waits() and not reader.closed:
             self._stop_reordering(reader, order)
@@ -183,7 +194,8 @@ class DeliveryIntake:
         return self._broker.state.place(batch, queue, seq, live, history)
 
     async def _set_aside(self, reader: QueueReader, message: DeliveredMessage) -> None:
-        """Move a message that is no batch of ours to a queue of its own, where it harms nothing."""
+        """Move a message that is not a CipherMQ batch to a separate queue, where it does
+        no harm."""
         _log.error("a message in RabbitMQ is no batch, and set aside", queue=reader.name)
         await self._tasks.until_done(lambda: self._set_aside_queue.keep(message))
         reader.ack_message(message)
@@ -191,7 +203,8 @@ class DeliveryIntake:
     def lose_channel(self, reader: QueueReader) -> set[str]:
         """Forget a lost channel's batches, or retain them if the channel has timed out.
 
-        RabbitMQ redelivers them. Return the ids of the forgotten batches that no client held.
+        RabbitMQ redelivers the batches in either case. Return the ids of the forgotten batches that
+        no client held.
         """
         if reader.timed_out and reader.key not in (EXPIRED, DUE):
             self.timeouts.keep(reader)
@@ -211,7 +224,7 @@ class DeliveryIntake:
         return unread
 
     def remove(self, entry: QueueEntry) -> None:
-        """Remove an entry, whoever holds it."""
+        """Remove an entry from the broker's queue, even if a client holds its messages."""
         state = self._broker.state
         if entry.queue.unacked_in(entry):
             for held in [each for each in entry.queue.held.values() if each.entry is entry]:
@@ -223,7 +236,8 @@ class DeliveryIntake:
     def _on_expired(
         self, reader: QueueReader, message: DeliveredMessage, *, admitted: bool = False
     ) -> None:
-        """Make a dead letter of a message that RabbitMQ has taken out of its queue in time."""
+        """Dead-letter a message that has expired in RabbitMQ and was moved to the
+        queue `EXPIRED`."""
         found = message.header.properties
         state, name = messages.read(found), messages.expired_in(found)
         source = self._broker.state.queues.get(name)
@@ -258,7 +272,7 @@ class DeliveryIntake:
             self._on_expired(reader, message)
 
     def _on_due(self, reader: QueueReader, message: DeliveredMessage) -> None:
-        """Send a delayed batch on, after a part of its delay."""
+        """Forward a delayed batch that has waited for one stage of its delay."""
         found = message.header.properties
         state, names = messages.read(found), messages.bound_for(found)
         if state is None or not names:
@@ -277,9 +291,9 @@ class DeliveryIntake:
 
 
 def _can_serve(reader: QueueReader, state: BatchState) -> bool:
-    """Whether the extension for a message is installed.
+    """Return whether the extension that a message needs, if any, is installed.
 
-    Otherwise the message stays unacknowledged, and RabbitMQ requeues it when the reader closes.
+    If it is not, the message stays unacknowledged, and RabbitMQ requeues it when the reader closes.
     """
     if state.messages > 1 or not is_foreign(bytes.fromhex(state.id)):
         return True

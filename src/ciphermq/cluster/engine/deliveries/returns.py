@@ -1,10 +1,12 @@
 """Republishes the messages that the broker has moved, and requeues those that no client holds.
 
-When the broker moves messages to another queue, they wait there until RabbitMQ has confirmed a
-message with them. Only then is the original acknowledged.
+When the broker moves messages to another queue, for example as dead letters, the move happens only
+in this server's memory. The messages wait there until RabbitMQ has confirmed a copy in the new
+queue. Only then is the original acknowledged.
 
-Such a message contains the whole sealed batch. So dead letters wait for the rest of their batch to
-be settled, and then go as one message. That risks nothing: until then RabbitMQ holds the original.
+Each copy contains the whole sealed batch. So dead letters wait for the rest of their batch to be
+settled, and are then published in one copy. The wait risks nothing, because RabbitMQ still holds
+the original.
 """
 
 from __future__ import annotations
@@ -37,8 +39,8 @@ from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 
 _LINGER: Final = 0.5
-"""Seconds for which the first dead letters of a batch wait for further ones. The time doubles with
-each copy of the batch, so that a slow consumer causes few copies, too."""
+"""Seconds for which a batch's first dead letters wait for further ones. The time doubles with each
+copy of the batch, so that even a slow consumer causes few copies."""
 _MAX_LINGER: Final = 64.0
 
 _log = get_logger("engine")
@@ -46,7 +48,7 @@ _log = get_logger("engine")
 
 @dataclass
 class _PartlyDead:
-    """A batch of which some messages are dead letters, while others are not settled."""
+    """A batch in which some messages are dead letters and others are not settled yet."""
 
     source: QueueEntry
     linger: float = _LINGER
@@ -56,7 +58,7 @@ class _PartlyDead:
 
 
 class Returns:
-    """Publishes messages as they are now, instead of those that RabbitMQ has delivered."""
+    """Publishes updated copies of delivered batches, which replace the originals in RabbitMQ."""
 
     def __init__(
         self,
@@ -80,7 +82,8 @@ class Returns:
         self._copies = 0
         self._sending_back: dict[QueueEntry, asyncio.Task[None]] = {}
         self._server = secrets.token_hex(4)
-        """Part of the id of each copy, so that a copy isn't mistaken for its original."""
+        """A random part of each copy's message id, so that a copy isn't mistaken for its original.
+        """
         self._moved = False
         """Whether the broker has moved messages that are not published yet."""
         self._partly_dead: dict[int, _PartlyDead] = {}
@@ -123,7 +126,8 @@ class Returns:
         return ready
 
     def _is_moved(self, entry: QueueEntry) -> bool:
-        """Whether an entry is in a declared queue, and not in that of a reader."""
+        """Return whether an entry is in a declared queue, where moved messages go, not in a
+        reader's."""
         return self._broker.state.queues.get(entry.queue.spec.name) is entry.queue
 
     def _stop_lingering(self, batch: _PartlyDead) -> None:
@@ -133,7 +137,7 @@ class Returns:
     def publish_waiting(self, queue: Queue | None = None) -> list[asyncio.Task[None]]:
         """Publish dead letters without waiting for the rest of their batches; return the tasks.
 
-        `queue`: only those that come from this reader's queue, or go to this queue.
+        If `queue` is given, publish only the dead letters that come from it or go to it.
         """
         tasks = self.publish_moved()
         for batch in self._partly_dead.values():
@@ -144,20 +148,23 @@ class Returns:
     def _publish_all(self, entries: list[QueueEntry]) -> list[asyncio.Task[None]]:
         tasks = []
         for entry in entries:
-            if entry.live:  # otherwise an earlier one has its messages, or its channel is lost
+            # An entry is empty if an earlier entry has absorbed its messages, or if its channel was
+            # lost.
+            if entry.live:
                 merge_siblings(self._broker.state, entry)
                 tasks.append(self._tasks.track(self._move(entry)))
         return tasks
 
     async def _move(self, entry: QueueEntry) -> None:
-        """Publish moved messages to their queue, then let go of the original."""
+        """Publish moved messages to their new queue, and then release the original."""
         queue, until_done = entry.queue, self._tasks.until_done
         try:
             await until_done(lambda: self._send_to(queue, entry))
         except (QueueFull, Unroutable, NotFound):
-            # A dead-letter queue takes everything. It is missing only if somebody deleted it in
-            # RabbitMQ. The source's dead-letter queue is used, since the target's may belong to
-            # another client.
+            # The target has refused the messages, so fall back to a dead-letter queue, which
+            # accepts everything. It is declared again in case somebody has deleted it in RabbitMQ.
+            # The source's dead-letter queue is used, because the target's may belong to another
+            # client.
             source = self._broker.state.queues.get(entry.dead.queue if entry.dead else "", queue)
             dead = source if source.is_dead else self._broker.topology.dead_queue(source)
             await until_done(lambda: self._topology.redeclare_dead(dead))
@@ -169,7 +176,7 @@ class Returns:
         try:
             await self._send(entry, queue.spec.name)
         except QueueFull as error:
-            if queue.is_dead:  # it has no limit, so the cause is a missing leader
+            if queue.is_dead:  # a dead-letter queue has no limit, so it must lack a leader
                 raise Unavailable(str(error)) from error
             raise
 
@@ -188,7 +195,8 @@ class Returns:
     async def _publish(
         self, sealed: Sealed, state: BatchState, name: str, *, again: bool = False
     ) -> None:
-        """`again`: a client may have had it."""
+        """Publish a copy of a batch to the queue `name`. `again` marks it as possibly delivered
+        before."""
         self._copies += 1
         expires = state.expires_ms and state.dead is None
         properties = messages.properties(
@@ -203,14 +211,17 @@ class Returns:
     # --- what no client has -------------------------------------------------------------------
 
     def has_waited(self, reader: QueueReader, since: int) -> bool:
-        """Whether the reader has a message from before `since` that no client holds."""
+        """Return whether the reader has a batch that arrived before `since` and that no client
+        holds."""
         origins = (self._store.origin(entry.batch) for entry in ready_entries(reader.queue))
         return any(origin is not None and origin.at_ms < since for origin in origins)
 
     async def requeue_ready(self, reader: QueueReader, *, sealed: bool = False) -> None:
-        """Requeue the messages that no client holds; `sealed`: all except 1.x messages."""
+        """Requeue the reader's messages that no client holds. With `sealed`, keep the
+        1.x messages."""
         if not sealed:
-            # The original is acknowledged only after these, and the reader may be about to close.
+            # Publish the waiting dead letters first. Their originals can only be acknowledged
+            # afterwards, and the reader may be about to close.
             await asyncio.gather(*map(asyncio.shield, self.publish_waiting(reader.queue)))
             if ready_entries(reader.queue):
                 await reader.take_requeued()
@@ -224,7 +235,8 @@ class Returns:
             if origin is None:
                 continue
             if messages.is_unchanged(entry, origin.state, self._clock.time_of_day()):
-                if origin.reader is reader:  # else it is retained, and requeued already
+                # Otherwise the batch is retained, and RabbitMQ has requeued it.
+                if origin.reader is reader:
                     unchanged.append(origin.tag)
                 self._store.disown(entry.batch.seq)
                 self._intake.remove(entry)
@@ -234,11 +246,13 @@ class Returns:
         await reader.requeue(unchanged, channel)
 
     def send_back(self, entry: QueueEntry, name: str) -> Awaitable[None]:
-        """Publish a batch as it is now to the queue where it came from, instead of the original."""
+        """Replace a batch in its RabbitMQ queue `name` with a copy that has its current state."""
         if (sending := self._sending_back.get(entry)) is not None:
-            return asyncio.shield(sending)  # one in back-off still looks as if nobody had it
+            # A batch in back-off still looks unclaimed, so it can be passed here again while it is
+            # being sent.
+            return asyncio.shield(sending)
         bits = entry.ready
-        entry.held |= bits  # at once: nobody may get it while it is published
+        entry.held |= bits  # mark them now, so that no client gets them during the publish
         was_delivered = bool(entry.history and entry.history.deliveries)
 
         async def send() -> None:
@@ -249,7 +263,8 @@ class Returns:
                 if entry.live and bits:
                     self._broker.state.put_back(entry, bits, self._clock.steady())
             else:
-                # If its back-off has ended, a client may hold it by now, and then gets it twice.
+                # If the batch's back-off ended during the publish, a client may hold it by now.
+                # That client then gets it twice.
                 if entry.live:
                     self._intake.remove(entry)
 
@@ -262,11 +277,12 @@ class Returns:
     def publish_forgotten(self, reader: QueueReader, forgotten: list[DeliveredMessage]) -> None:
         """Publish copies of the messages that cancelled consumers held when their channel was lost.
 
-        If their node has crashed, RabbitMQ keeps these messages as unacknowledged until the queue
-        has another leader, which may be never. A crash looks the same as a lost connection, and
-        after a lost connection the copies are duplicates.
+        If the consumers' node has crashed, RabbitMQ keeps these messages as unacknowledged until
+        the queue gets another leader, which may never happen. We can't tell a crash from a lost
+        connection, and after a mere lost connection the copies are duplicates.
         """
-        if reader.key not in (EXPIRED, DUE):  # their consumers end only with the server
+        # These queues' consumers are cancelled only at shutdown.
+        if reader.key not in (EXPIRED, DUE):
             self._tasks.track(self._publish_forgotten(reader.name, forgotten))
 
     async def _publish_forgotten(self, name: str, forgotten: list[DeliveredMessage]) -> None:
@@ -275,7 +291,7 @@ class Returns:
             for message in forgotten:
                 if (state := messages.read(message.header.properties)) is not None:
                     await self._tasks.until_done(partial(self._copy, message.body, state, queue))
-        except Refused as error:  # the queue is deleted, or the server stops
+        except Refused as error:  # the queue was deleted, or the server is stopping
             _log.warning(
                 "what a lost node may keep can't be published again", queue=name, reason=str(error)
             )
@@ -286,11 +302,12 @@ class Returns:
 
     async def _copy(self, sealed: Sealed, state: BatchState, queue: Queue) -> None:
         name = queue.spec.name
-        if self._broker.state.queues.get(name) is not queue:  # a new one may have another owner
+        # A new queue of that name may have another owner.
+        if self._broker.state.queues.get(name) is not queue:
             raise NotFound(f"queue {name!r} was deleted")
         try:
             await self._publish(sealed, state, name, again=True)
-        except QueueFull as error:  # until somebody receives
+        except QueueFull as error:  # retry until a receiver makes space
             raise Unavailable(str(error)) from error
 
 

@@ -17,7 +17,7 @@ from ciphermq.server.engine.dispatch import Dispatch
 
 
 class Settlements:
-    """Lets the broker decide about an ack or a nack, and publishes what it moves."""
+    """Passes acks and nacks to the broker, and publishes the messages that it moves as a result."""
 
     def __init__(
         self,
@@ -30,7 +30,10 @@ class Settlements:
         clock: Callable[[], int],
         is_shared: Callable[[QueueReader], bool],
     ) -> None:
-        """`is_shared`: whether other clients consume a reader's queue, too."""
+        """Connect to the engine's other parts.
+
+        `is_shared` says whether other clients also consume a reader's queue.
+        """
         self._loop = asyncio.get_running_loop()
         self._broker = broker
         self._store = store
@@ -76,13 +79,14 @@ class Settlements:
         if entry is None or reader is None or not requeue:
             return outcome
         if tried and entry.live and not entry.queue.unacked_in(entry) and self._is_shared(reader):
-            # Perhaps another client can do what this one can't.
+            # Return the batch to RabbitMQ, because another client may succeed where this one
+            # failed.
             return self._returns.send_back(entry, reader.name)
         reader.adjust()
         return outcome
 
     def _entry(self, owner: object, tag: int) -> QueueEntry | None:
-        """Return the entry of an unsettled delivery."""
+        """Return the entry of an unsettled delivery, or None if there is none."""
         try:
             held = self._broker.state.deliveries.find(owner, tag)
         except Refused:
@@ -90,7 +94,8 @@ class Settlements:
         return None if held is None else held.entry
 
     def _settle(self, decide: Callable[[], None]) -> asyncio.Future[Any]:
-        """Let the broker decide; return a future that is done when RabbitMQ has what it moved."""
+        """Call `decide`, and return a future that is done when RabbitMQ has stored any moved
+        messages."""
         try:
             decide()
         except Refused as refusal:

@@ -1,15 +1,17 @@
 """Hides RabbitMQ's `consumer_timeout` from clients.
 
-RabbitMQ closes a channel on which a delivery has waited for that long, and delivers all of its
-messages again. A delivery is a whole batch, so slow clients reach the timeout although each message
-is quick. No server can know the value: a policy may set it.
+When a delivery stays unacknowledged for longer than `consumer_timeout`, RabbitMQ closes its channel
+and redelivers all of the channel's messages. A delivery is a whole batch, so a slow client can
+reach the timeout even if each message is quick. A server can't know the timeout's value, because a
+policy may set it.
 
-So the server *retains* the batches of such a channel (`KeptBatch`), and its clients go on with
-them. A redelivered batch is identified by its `Origin.key`:
+So the server *retains* the batches of such a channel (`KeptBatch`), and its clients keep working on
+them. A redelivered batch is recognised by its `Origin.key`:
 
-* If it goes to the reader that retains it, the new delivery replaces the former one.
-* Any other reader, at any server, *parks* it. That reader acknowledges the delivery when
-  the batch is settled, and gives it to its own client if the first reader releases it or is gone.
+* If the redelivery goes to the reader that retains the batch, it replaces the former delivery.
+* Any other reader, at any server, *parks* the redelivery. That reader acknowledges it when the
+  batch is settled. If the first reader releases the batch or is gone, the parking reader gives it
+  to its own client.
 
 RabbitMQ holds the batch all the time, so a crash loses nothing. `claims` informs the other servers.
 """
@@ -35,26 +37,28 @@ from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 
 _SLOW_INTERVALS: Final = 3
-"""How many report intervals a reader stays slow: its last ack may have crossed the timeout."""
+"""For how many more report intervals a reader still counts as slow. Its last ack may have arrived
+just after the timeout."""
 _POLL_INTERVAL: Final = 0.25
 _POLLS: Final = 20
-"""How many times to fetch the batches of a closed channel: RabbitMQ requeues them late."""
+"""How many times to try fetching a closed channel's batches, because RabbitMQ requeues them with a
+delay."""
 
 _log = get_logger("engine")
 
 
 class _Arrival(NamedTuple):
-    """A delivery that no client has yet."""
+    """A delivery that has not been given to a client yet."""
 
     message: DeliveredMessage
     state: BatchState
     queue: str
     key: str
-    """Empty if it can't have been delivered before."""
+    """The `delivery_key`, or "" if this can't be a redelivery."""
 
 
 class ConsumerTimeouts:
-    """The batches that this server retains, and those that it parks."""
+    """Tracks the batches that this server retains, and the redeliveries that it parks."""
 
     def __init__(
         self,
@@ -62,7 +66,10 @@ class ConsumerTimeouts:
         tasks: EngineTasks,
         hand_over: Callable[[QueueReader, DeliveredMessage, BatchState], None],
     ) -> None:
-        """`hand_over` gets a delivery that `admit` has held back."""
+        """Start with nothing retained.
+
+        `hand_over` is called with each delivery that `admit` held back, once it may go to a client.
+        """
         self._store = store
         self._tasks = tasks
         self._hand_over = hand_over
@@ -72,19 +79,21 @@ class ConsumerTimeouts:
         self._by_key: dict[str, KeptBatch] = {}
         self._parked: dict[QueueReader, list[_Arrival]] = {}
         self._unchecked: dict[QueueReader, deque[_Arrival]] = {}
-        """Deliveries that wait for other servers' answers, and all deliveries behind them."""
+        """For each reader, the redeliveries that wait for other servers' answers, and all
+        deliveries that arrived after them."""
         self._oldest: dict[QueueReader, object] = {}
         """Each reader's oldest delivery at the last report."""
         self._slow: dict[QueueReader, int] = {}
         """How many more intervals each reader counts as slow."""
 
     def start(self, readers: QueueReaders, connection: ClusterConnection, exchange: str) -> None:
-        """Begin to watch the readers. `exchange`: that of the servers' notices."""
+        """Start watching the readers, and reporting to `exchange`, which carries the servers'
+        notices."""
         self._readers = readers
         self._claims.start(connection, exchange)
 
     def hear(self, notice: str) -> None:
-        """Take any notice of a server."""
+        """Handle another server's report. Ignore other notices."""
         self._claims.hear(notice)
 
     async def stop(self) -> None:
@@ -100,7 +109,8 @@ class ConsumerTimeouts:
         self._kept.setdefault(reader, []).extend(kept)
         self._by_key.update((each.key, each) for each in kept)
         self._slow[reader] = _SLOW_INTERVALS
-        # RabbitMQ has ignored the acks that were on their way.
+        # RabbitMQ has ignored the acks that were in transit when it closed the channel. So report
+        # those batches as settled, to drop their redeliveries.
         self._claims.settled(self._store.recently_settled(reader))
         _log.warning(
             "RabbitMQ's consumer_timeout has passed: the server keeps what its client works on",
@@ -111,8 +121,10 @@ class ConsumerTimeouts:
             self._tasks.start(self._fetch_again(reader, len(kept)))
 
     async def _fetch_again(self, reader: QueueReader, batches: int) -> None:
-        """Fetch the batches that no consumer gets. In the queue they would outlast the servers'
-        records."""
+        """Fetch the requeued batches of a reader that has no consumer to receive them.
+
+        Left in the queue, they would outlast the servers' memory of which batches are settled.
+        """
         with suppress(Refused):
             for _ in range(_POLLS):
                 await asyncio.sleep(_POLL_INTERVAL)
@@ -123,17 +135,17 @@ class ConsumerTimeouts:
 
     def _settled(self, batch: KeptBatch) -> None:
         self._claims.settled([batch.key])
-        # Not at once: the broker is in the middle of a step.
+        # Review later, because the broker is in the middle of changing its state.
         asyncio.get_running_loop().call_soon(self.review)
 
     def forget_arrivals(self, reader: QueueReader) -> set[str]:
-        """Forget a lost channel's batches that no client held; return their ids."""
+        """Forget a lost channel's parked and unchecked deliveries, and return their batch ids."""
         reader.parked, reader.checking = 0, None
         arrivals = *self._parked.pop(reader, ()), *self._unchecked.pop(reader, ())
         return {each.state.id for each in arrivals}
 
     def let_go(self, reader: QueueReader) -> list[int]:
-        """Retain nothing for a reader that ends; return the batches' seqs."""
+        """Stop retaining the batches of a reader that is closing, and return their seqs."""
         return [seq for each in self._kept.pop(reader, ()) for seq in self._store.disown_all(each)]
 
     # --- what RabbitMQ delivers ---------------------------------------------------------------
@@ -141,8 +153,12 @@ class ConsumerTimeouts:
     def admit(
         self, reader: QueueReader, message: DeliveredMessage, state: BatchState, queue: str
     ) -> bool:
-        """Return whether a delivery of a batch in `queue` goes on now; otherwise it is handled."""
-        # A batch that expired in its queue after a timeout arrives as a new message.
+        """Return whether a delivery from `queue` may go to a client now.
+
+        If not, this object takes care of it: it acknowledges, resumes, parks or holds the delivery.
+        """
+        # If a requeued batch expires, it arrives in `EXPIRED` without the redelivered flag. So
+        # treat everything from there as a possible redelivery.
         again = message.redelivered or reader.key == EXPIRED
         if not (again and (self._slow or self._claims)) and reader.checking is None:
             return True
@@ -160,7 +176,8 @@ class ConsumerTimeouts:
         return False
 
     def _recognise(self, reader: QueueReader, arrival: _Arrival) -> bool:
-        """Handle a delivery if its batch is settled or retained anywhere; return whether it is."""
+        """Handle a delivery whose batch some server has settled or retains. Return False for
+        others."""
         message, kept = arrival.message, self._kept_here(arrival.key)
         if kept is not None and kept.reader is reader:
             self._store.resume(kept, message.delivery_tag or 0)
@@ -179,7 +196,7 @@ class ConsumerTimeouts:
         return kept if kept is not None and self._store.holds(kept) else None
 
     async def _check(self, reader: QueueReader, arrivals: deque[_Arrival]) -> None:
-        """Hand over deliveries in order, once all servers have reported since their arrival."""
+        """Hand over held deliveries in order, once all servers have reported since they arrived."""
         checked = reader.checking
         try:
             while arrivals and self._unchecked.get(reader) is arrivals:
@@ -227,7 +244,7 @@ class ConsumerTimeouts:
         return frozenset(reader.name for reader in self._slow), kept
 
     async def catch_up(self, queues: Collection[str], besides: QueueReader | None = None) -> None:
-        """Return once every timeout so far in these queues is known."""
+        """Wait until this server knows of every timeout that has occurred in these queues."""
         await asyncio.gather(*(reader.flush() for reader in self._slow_here(queues, besides)))
 
     def _slow_here(self, queues: Collection[str], besides: QueueReader | None) -> list[QueueReader]:
