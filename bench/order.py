@@ -22,7 +22,7 @@ from typing import Any
 
 import ciphermq
 from bench import machine, shops
-from bench.shop_ends import PEER
+from bench.shop_ends import PEERS
 from ciphermq import sync
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
@@ -70,7 +70,10 @@ def _services(directory: Path, options: argparse.Namespace) -> list[dict[str, An
     count = max(10, options.messages // 250)
     variants = {0: count, 1: max(10, count // 40), MANY_KEYS: count}
     results = []
-    with shops.opened(directory, [each for each in options.systems if each != PEER]) as (_, opened):
+    with shops.opened(directory, [each for each in options.systems if each not in PEERS]) as (
+        _,
+        opened,
+    ):
         for shop in opened:
             rounds = [
                 [_service_rate(shop, messages, keys) for keys, messages in variants.items()]

@@ -23,6 +23,8 @@ from ciphermq._common.threads import in_daemon_thread
 
 PAYLOAD: Final = 200
 PEER: Final = "pgqueuer"
+PEER_IN_TRANSACTION: Final = "pgqueuer_tx"
+PEERS: Final = (PEER_IN_TRANSACTION, PEER)
 BUSY_SENDERS: Final = 16
 MESSAGES_A_ROW: Final = 10
 """Messages in each of the Outbox's rows, in a backlog that `fill` makes."""
@@ -262,6 +264,11 @@ class _PeerEnd(_End):
             await pool.execute(_INVOICE.format("$1"), int(job.payload))
             self._calls += 1
 
+        async def bill_in_transaction(job: Any) -> None:
+            async with pool.acquire() as db, db.transaction():
+                await db.execute(_INVOICE.format("$1"), int(job.payload))
+            self._calls += 1
+
         await self._connect()
         import pgqueuer
 
@@ -270,7 +277,7 @@ class _PeerEnd(_End):
             asyncpg.create_pool(self._worker.database, min_size=size, max_size=size, reset=no_reset)
         )
         manager = pgqueuer.QueueManager(self._queries)
-        manager.entrypoint("bill")(bill)
+        manager.entrypoint("bill")(bill if self._system == PEER else bill_in_transaction)
         tasks = await self._stack.enter_async_context(asyncio.TaskGroup())
         most = batch * settings["max_batches"]
         tasks.create_task(manager.run(batch_size=batch, max_concurrent_tasks=most))
@@ -296,7 +303,7 @@ def serve(pipe: Connection, system: str, sender: Party, worker: Party) -> None:
     """Perform the commands from `pipe`. After ``stop``, the process begins anew."""
 
     async def main() -> None:
-        end, command = (_PeerEnd if system == PEER else _ServiceEnd)(system, sender, worker), ""
+        end, command = (_PeerEnd if system in PEERS else _ServiceEnd)(system, sender, worker), ""
         while command != "stop":
             command, *arguments = await in_daemon_thread(pipe.recv)
             pipe.send(await getattr(end, command)(*arguments))

@@ -14,13 +14,14 @@ from urllib.parse import quote
 
 from bench import queue, shop_ends, v1
 from bench.postgres import PASSWORD, USER, Postgres
-from bench.shop_ends import PEER, Party
+from bench.shop_ends import PEER, PEER_IN_TRANSACTION, PEERS, Party
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 SYSTEMS: Final = {
     "plain": "Service on PostgreSQL, with plain functions and psycopg",
     "async": "Service on PostgreSQL, with async functions and asyncpg",
     "sqlite": "Service with a SQLite file on each side",
+    PEER_IN_TRANSACTION: "PGQueuer with a transaction in its handler, as a Service has",
     PEER: "a job queue in one PostgreSQL, without encryption; a job may take effect twice",
 }
 _SIDES: Final = ("shop", "billing")
@@ -120,7 +121,7 @@ class Shop:
 
     def wait_until_sent(self) -> None:
         """Wait until all messages are where a worker gets them: for a service, at the broker."""
-        if self.system != PEER:
+        if self.system not in PEERS:
             self._wait_for_none("the relay", f"{self._waiting} WHERE again_ms = 0")
             self._wait_for_none("a confirm", "ciphermq_outbox_sealed")
         self.analyse()
@@ -137,7 +138,7 @@ class Shop:
 
     @property
     def _waiting(self) -> str:
-        return "pgqueuer" if self.system == PEER else "ciphermq_outbox_waiting"
+        return "pgqueuer" if self.system in PEERS else "ciphermq_outbox_waiting"
 
     def _wait_for_none(self, what: str, rows: str) -> None:
         self._wait(what, lambda: self._rows("shop", f"SELECT count(*) FROM {rows}")[0][0])

@@ -1,10 +1,11 @@
 """A `Service` on PostgreSQL and on SQLite, beside PGQueuer.
 
 A sender commits orders, and one worker process inserts an invoice for each. The databases sync each
-commit, receipts are on, and all processes share two cores. --systems selects the columns, and
---parts the rows:
+commit, receipts are on, and all processes share two cores. PGQueuer has two columns: its handler
+runs the INSERT in a transaction (pgqueuer_tx), or alone. --systems selects the columns, and --parts
+the rows:
 
-tuning    finds PGQueuer's fastest settings for a backlog, which the other parts then use
+tuning    finds the fastest settings of each PGQueuer for a backlog, which the other parts then use
 backlog   a 500th of --messages wait at the broker when the worker starts; for PGQueuer a 200th
 batch     a backlog of a 200th of --messages, for a handler with batch=64
 stream    one sender commits a 4000th of --messages one by one, while the worker runs
@@ -38,7 +39,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench import drivers, machine, shop_counts, shops
-from bench.shop_ends import BUSY_SENDERS, MESSAGES_A_ROW, PAYLOAD, PEER
+from bench.shop_ends import BUSY_SENDERS, MESSAGES_A_ROW, PAYLOAD, PEER, PEERS
 from bench.shops import SYSTEMS, Shop
 
 BATCH: Final = 64
@@ -122,17 +123,20 @@ class _Comparison:
     def __init__(self, systems: Sequence[Shop], rounds: int) -> None:
         self._shops, self._rounds = systems, rounds
         self.rows: dict[str, dict[str, float]] = defaultdict(dict)
-        self.peer = {name: values[0] for name, values in _PEER_SETTINGS.items()}
-        self.tried: list[tuple[dict[str, int], float]] = []
+        peers = [shop.system for shop in systems if shop.system in PEERS]
+        untuned = {name: values[0] for name, values in _PEER_SETTINGS.items()}
+        self.peer_settings = dict.fromkeys(peers, untuned)
+        self.tried: dict[str, list[tuple[dict[str, int], float]]] = {peer: [] for peer in peers}
 
     def tune(self, shop: Shop, count: int) -> None:
-        """Vary one of the peer's settings at a time, and keep the fastest value of each."""
+        """Vary one of a peer's settings at a time, and keep the fastest value of each."""
+        peer, tried = shop.system, self.tried[shop.system]
         for name, values in _PEER_SETTINGS.items():
             for value in values:
-                self.peer = self.peer | {name: value}
-                if all(settings != self.peer for settings, _ in self.tried):
-                    self.tried.append((self.peer, self.backlog(shop, count)))
-            self.peer, _ = max(self.tried, key=lambda each: each[1])
+                settings = self.peer_settings[peer] = self.peer_settings[peer] | {name: value}
+                if all(earlier != settings for earlier, _ in tried):
+                    tried.append((settings, self.backlog(shop, count)))
+            self.peer_settings[peer], _ = max(tried, key=lambda each: each[1])
 
     def in_turns(self, row: str, once: Callable[[Shop], float], times: int = 1) -> None:
         """Fill a row with medians. A change in the machine's speed affects all systems alike."""
@@ -200,7 +204,7 @@ class _Comparison:
             (row, shop.system): shop[process].pid
             for row, process in (("idle", "worker"), ("idle_sender", "sender"))
             for shop in self._shops
-            if (shop.system, process) != (PEER, "sender")  # that one runs nothing
+            if process != "sender" or shop.system not in PEERS  # a peer's sender runs nothing
         }
         before = {pid: machine.cpu_seconds(pid) for pid in pids.values()}
         time.sleep(seconds)
@@ -213,7 +217,7 @@ class _Comparison:
             with shop_counts.logging_statements(shop), self._running(shop):
                 for row, value in shop_counts.count(shop, self._rounds + 1).items():
                     self.rows[row][shop.system] = value
-            if shop.system not in ("sqlite", PEER):
+            if shop.system not in ("sqlite", *PEERS):
                 self.rows["idle_statements"][shop.system] = _idle_statements(shop, 4 * self._rounds)
 
     @contextmanager
@@ -225,7 +229,7 @@ class _Comparison:
             yield
 
     def _start_worker(self, shop: Shop, **handler: int) -> None:
-        shop["worker"].ask("start_worker", self.peer if shop.system == PEER else handler)
+        shop["worker"].ask("start_worker", self.peer_settings.get(shop.system, handler))
 
 
 def _warm_up(shop: Shop, sender: str) -> None:
@@ -279,11 +283,11 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     with shops.opened(directory, options.systems) as (servers, systems):
         run = _Comparison(systems, options.rounds)
         for shop in systems:
-            if shop.system == PEER and "tuning" in parts:
+            if shop.system in PEERS and "tuning" in parts:
                 run.tune(shop, size(200))
         rates: dict[str, Callable[[Shop], float]] = {
             # The peer fetches its first batches before the time starts, so it needs several.
-            "backlog": lambda shop: run.backlog(shop, size(200 if shop.system == PEER else 500)),
+            "backlog": lambda shop: run.backlog(shop, size(200 if shop.system in PEERS else 500)),
             "batch": partial(run.backlog, count=size(200), batch=BATCH),
             "stream": partial(run.stream, count=size(4000)),
             "crowd": partial(run.crowd, count=size(4000)),
@@ -301,12 +305,12 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
             "cores_used": cores,
             "systems": options.systems,
             "rows": run.rows,
-            "peer_settings": run.peer,
+            "peer_settings": run.peer_settings,
             "peer_tuning": run.tried,
             "level": {
                 shop.system: _level(shop, max(_FEWEST, options.stored))
                 for shop in systems
-                if shop.system != PEER and "level" in parts
+                if shop.system not in PEERS and "level" in parts
             },
             "drivers": drivers.measure(servers, options) if "drivers" in parts else [],
             "fdatasync_of_4096_bytes": machine.percentiles(machine.sync_times(directory)),
@@ -321,13 +325,14 @@ def table(result: dict[str, Any]) -> str:
     """Format the measurements for people."""
     lines, systems, rows = [], result["systems"], result["rows"]
     if rows:
-        lines.append(_line(f"{PAYLOAD} bytes (times the peer)", systems))
+        lines.append(_line(f"{PAYLOAD} bytes (times {PEER})", systems))
         for name in filter(rows.__contains__, _ROWS):
             lines += [_line(_ROWS[name], [_cell(rows[name], each) for each in systems])]
         lines += ["", *(f"{each}: {SYSTEMS[each]}" for each in systems)]
-    if PEER in systems and (rows or result["peer_tuning"]):
-        lines.append(f"{PEER} has {_settings(result['peer_settings'])}")
-        lines += [f"  {rate:7,.0f}/s with {_settings(s)}" for s, rate in result["peer_tuning"]]
+    for peer, tried in result["peer_tuning"].items():
+        if rows or tried:
+            lines.append(f"{peer} has {_settings(result['peer_settings'][peer])}")
+            lines += [f"  {rate:7,.0f}/s with {_settings(settings)}" for settings, rate in tried]
     for system, fifths in result["level"].items():
         lines += ["", _line(f"{system}, {MESSAGES_A_ROW} messages an Outbox row", list(fifths[0]))]
         lines += [_line("", [*map(_number, each.values())]) for each in fifths]

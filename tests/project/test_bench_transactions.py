@@ -35,7 +35,9 @@ def test_every_part_is_measured_for_every_system(tmp_path: Path) -> None:
     for name in ("backlog", "batch", "stream", "latency", "replicas", "commits"):
         assert all(rows[name][system] > 0 for system in SYSTEMS)
     assert all(trips > rows["commits"][name] >= 2 for name, trips in rows["round_trips"].items())
-    assert result["peer_settings"] == max(result["peer_tuning"], key=lambda each: each[1])[0]
+    for peer in ("pgqueuer", "pgqueuer_tx"):
+        fastest, _ = max(result["peer_tuning"][peer], key=lambda each: each[1])
+        assert result["peer_settings"][peer] == fastest
     for system in ("plain", "async", "sqlite"):
         assert [each["waiting"] for each in result["level"][system]] == [50, 40, 30, 20, 10]
     assert [(each["driver"], each["messages"]) for each in result["drivers"]] == [
