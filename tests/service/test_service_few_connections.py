@@ -80,6 +80,7 @@ async def test_a_stop_ends_waiting_calls_and_frees_their_slots(name, database, b
         await tenant.start(concurrency=3)
         await tenant.ready()
         slots = tenant.service._runner.database.call_slots
+        (worker,) = tenant.service._runner._workers
         slots.pool_size = lambda: 1
         await tenant.order(1, 2, 3)
         await tenant.until(lambda: tenant.calls and len(slots._waiting) == 2)
@@ -89,7 +90,7 @@ async def test_a_stop_ends_waiting_calls_and_frees_their_slots(name, database, b
         await tenant.running
         assert len(tenant.invoices()) == 1
         assert not slots._running
-        assert not tenant.service._runner._workers[0]._schedulers[-1].calls
+        assert not worker._schedulers[-1].calls
 
 
 @pytest.mark.parametrize("name", ["url", "url async", "django"])

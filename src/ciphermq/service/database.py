@@ -192,29 +192,39 @@ def claim_outbox(name: str, remedy: str) -> Operation[None]:
         )
 
 
-@contextmanager
-def cancellable(call: HandlerCall, cancel: Callable[[], None]) -> Iterator[None]:
-    """Let the call's timeout use `cancel` during the block."""
-    call.cancel_statement = cancel
-    try:
-        yield
-    finally:
-        call.cancel_statement = None
+class cancellable:  # noqa: N801 - used like a function
+    """A block during which the call's timeout uses `cancel` to end the running statement."""
+
+    def __init__(self, call: HandlerCall, cancel: Callable[[], None]) -> None:
+        self._call = call
+        self._cancel = cancel
+
+    def __enter__(self) -> None:
+        self._call.cancel_statement = self._cancel
+
+    def __exit__(self, *_: object) -> None:
+        self._call.cancel_statement = None
 
 
 @contextmanager
 def staying_done(work: TransactionWork, message: Message) -> Iterator[None]:
-    """An error after the commit must not fail the message, whose effect is there."""
+    """Log and suppress an error of the block that follows the commit. Such an error must not fail
+    the message, whose effect is already stored."""
     try:
         yield
     except Exception as error:
         if not work.has_committed:
             raise
-        _log.error(
-            "a message is done, but a hook that follows its commit has failed",
-            message=message.id,
-            exc_info=error,
-        )
+        log_failed_hook(message, error)
+
+
+def log_failed_hook(message: Message, error: Exception) -> None:
+    """Log an error that has followed the commit of the message's transaction."""
+    _log.error(
+        "a message is done, but a hook that follows its commit has failed",
+        message=message.id,
+        exc_info=error,
+    )
 
 
 def is_unavailable(error: BaseException) -> bool:

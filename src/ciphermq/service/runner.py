@@ -16,7 +16,6 @@ from ciphermq.client.client import Client
 from ciphermq.client.connecting import ConnectContext
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.relay.monitoring import RelayMonitor
-from ciphermq.client.outbox.relay.relay import Relay
 from ciphermq.client.receiving.calls.handling import check_result
 from ciphermq.client.receiving.messages import Message
 from ciphermq.service import topology
@@ -179,7 +178,7 @@ class ServiceRunner:
 
         async def relay() -> None:
             monitor.relay = made = client.relay(OutboxBase(outbox), standby=True)
-            await _run_relay(made)
+            await made.run_without_signals()
 
         # The relay raises only what new logins have met for a while, also those to the broker.
         relaying = retrying("its Outbox", relay, also=BROKER_LOGIN, confirms=False)
@@ -210,14 +209,6 @@ class ServiceRunner:
     async def _close_monitor(self, monitor: RelayMonitor) -> None:
         self._monitor = None
         await monitor.close()
-
-
-async def _run_relay(relay: Relay) -> None:
-    """Do what `Relay.run` does, but leave the signals to the program."""
-    async with AsyncExitStack() as stack:
-        task = await relay._start(waits=True)  # noqa: SLF001
-        stack.push_async_exit(relay)
-        await relay._supervise(task)  # noqa: SLF001
 
 
 async def _stop_workers(tasks: dict[QueueWorker, asyncio.Task[None]]) -> None:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import inspect
 import sqlite3
 import warnings
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager, suppress
 from functools import cache, wraps
 from typing import Any, TypeVar, cast
 
@@ -22,12 +22,34 @@ F = TypeVar("F", bound=Callable[..., _Send])
 
 
 class _AsyncWork:
-    """The asynchronous work of one block."""
+    """The block of `requiring_await`, and the asynchronous work that was given its `db`."""
 
-    def __init__(self) -> None:
+    def __init__(self, db: object) -> None:
         self.sends: list[_Send] = []
         self.dropped = ""
         """The name of a coroutine that had the block's `db`, and was deleted before it ran."""
+        self._key = _key(db)
+
+    def __enter__(self) -> None:
+        self._outer = _blocks.get(self._key)
+        _blocks[self._key] = self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        _blocks.pop(self._key, None)
+        if self._outer is not None:  # the block was a savepoint
+            _blocks[self._key] = self._outer
+        if kind is not None:
+            return
+        if not all(map(_has_ended, self.sends)):
+            raise UsageError(
+                "`send_async` was not awaited, so the transaction is rolled back: write `await` "
+                "before it, or call `send` in a plain function"
+            )
+        if self.dropped:
+            raise UsageError(
+                f"`{self.dropped}` was not awaited, so the transaction is rolled back: write "
+                "`await` before it"
+            )
 
 
 _blocks: dict[int, _AsyncWork] = {}
@@ -50,29 +72,11 @@ def watched(method: F) -> F:
     return cast("F", call)
 
 
-@contextmanager
-def requiring_await(db: object) -> Iterator[None]:
-    """Raise `UsageError` at the block's end unless each coroutine that was given `db` has run."""
+def requiring_await(db: object) -> AbstractContextManager[None]:
+    """Return a block that raises `UsageError` at its end unless each coroutine that was given `db`
+    has run."""
     _watch_dropped_coroutines()
-    key = _key(db)
-    outer, work = _blocks.get(key), _AsyncWork()
-    _blocks[key] = work
-    try:
-        yield
-    finally:
-        _blocks.pop(key, None)
-        if outer is not None:  # the block was a savepoint
-            _blocks[key] = outer
-    if not all(map(_has_ended, work.sends)):
-        raise UsageError(
-            "`send_async` was not awaited, so the transaction is rolled back: write `await` "
-            "before it, or call `send` in a plain function"
-        )
-    if work.dropped:
-        raise UsageError(
-            f"`{work.dropped}` was not awaited, so the transaction is rolled back: write `await` "
-            "before it"
-        )
+    return _AsyncWork(db)
 
 
 @cache

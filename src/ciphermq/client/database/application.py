@@ -46,6 +46,10 @@ class ApplicationSide:
         self._prepare = prepare
         self._tables = tables
         self._checked = False
+        self._explained = _ExplainedErrors(tables)
+        self._explained_commit = _ExplainedErrors(tables, committing=True)
+        # asyncpg has no hooks, and lets the errors of its socket through.
+        self._explained_asyncpg_commit = _ExplainedErrors(tables, committing=True, hooks=False)
 
     def run(self, connection: object, operation: Operation[T], *, transactional: bool = True) -> T:
         """Run `operation` in the open transaction of `connection`.
@@ -53,7 +57,7 @@ class ApplicationSide:
         Raises `UsageError` in autocommit mode without one, unless it is not `transactional`.
         """
         driver = self._blocking(connection)
-        with self._explained():
+        with self._explained:
             if transactional and driver.autocommits():
                 raise self._autocommit(driver.HOW)
             return perform(self._after_check(operation), driver.execute)
@@ -63,25 +67,25 @@ class ApplicationSide:
     ) -> T:
         """Do what `run` does, on an asynchronous connection."""
         driver = self._asynchronous(connection)
-        with self._explained():
+        with self._explained:
             if transactional and await driver.autocommits():
                 raise self._autocommit(driver.HOW)
             return await perform_async(self._after_check(operation), driver.execute)
 
     def ask(self, connection: object, query: str) -> Rows:
         """Run a query that needs none of our tables."""
-        with self._explained():
+        with self._explained:
             return self._blocking(connection).execute(Sql(query))
 
     async def ask_async(self, connection: object, query: str) -> Rows:
         """Do what `ask` does, on an asynchronous connection."""
-        with self._explained():
+        with self._explained:
             return await self._asynchronous(connection).execute(Sql(query))
 
     def create_tables(self, connection: object) -> None:
         """Create or upgrade the tables in the open transaction, as a migration does."""
         driver = self._blocking(connection)
-        with self._explained():
+        with self._explained:
             perform(self._tables.create(), driver.execute)
 
     @contextmanager
@@ -91,26 +95,31 @@ class ApplicationSide:
         on_commit: Callable[[], None] = lambda: None,
         *,
         has_entry: bool = True,
-    ) -> Iterator[None]:
-        """Begin a transaction. If the block ends without an error, it has been committed whole.
+        joined: guard.JoinedWrite | None = None,
+    ) -> Iterator[guard.TransactionGuard]:
+        """Begin a transaction, and yield its guard. If the block ends without an error, the
+        transaction has been committed whole.
 
-        `on_commit` is called after the commit, also if a hook of Django's raises then. Unless it
-        `has_entry` of an Inbox, the block may begin with ``SET TRANSACTION``.
+        `on_commit` is called after the commit, also if a hook of Django's raises then. Unless the
+        transaction `has_entry` of an Inbox, the block may begin with ``SET TRANSACTION``. The guard
+        tells whether the write `joined` was made together with ``BEGIN``.
         """
         driver = self._blocking(connection)
-        with _Guarding(driver, cursor=has_entry) as guarding:
-            with self._explained():
+        with _Guarding(driver, guard.TransactionGuard(cursor=has_entry, joined=joined)) as guarding:
+            with self._explained:
                 self._check_idle(connection, driver)
                 guarding.before_begin()
                 block = driver.begin()
                 block.__enter__()
             committed = driver.watch_commit()
             try:
-                with self._explained():
-                    perform(guarding.open(), driver.execute)
-                yield
-                with self._explained():
-                    perform(guarding.close(driver.intact()), driver.execute)
+                with self._explained:
+                    for statement in guarding.open():
+                        driver.execute(Sql(statement))
+                yield guarding.guard
+                with self._explained:
+                    for statement in guarding.close(driver.intact()):
+                        driver.execute(Sql(statement))
             except BaseException as error:
                 # Not `with`: the block's error is to be raised, even if the rollback fails on a
                 # lost connection, or the library would swallow that error.
@@ -124,36 +133,38 @@ class ApplicationSide:
                     guarding.check_committed(self._tables)
                     on_commit()
                     raise
-                with self._explained(committing=True):
+                with self._explained_commit:
                     raise
             guarding.check_committed(self._tables)
         on_commit()
 
     @asynccontextmanager
     async def transaction_async(
-        self, connection: Any, *, has_entry: bool = True
-    ) -> AsyncIterator[None]:
+        self, connection: Any, *, has_entry: bool = True, joined: guard.JoinedWrite | None = None
+    ) -> AsyncIterator[guard.TransactionGuard]:
         """Do what `transaction` does, on an asynchronous connection."""
         driver = self._asynchronous(connection)
-        with _Guarding(driver, cursor=has_entry) as guarding:
-            with self._explained():
+        with _Guarding(driver, guard.TransactionGuard(cursor=has_entry, joined=joined)) as guarding:
+            with self._explained:
                 self._check_idle(connection, driver)
                 guarding.before_begin()
                 block = driver.begin()
                 await block.__aenter__()
             try:
-                with self._explained():
+                with self._explained:
                     await driver.connect()
-                    await perform_async(guarding.open(), driver.execute)
-                yield
-                with self._explained():
-                    await perform_async(guarding.close(await driver.intact()), driver.execute)
+                    for statement in guarding.open():
+                        await driver.execute(Sql(statement))
+                yield guarding.guard
+                with self._explained:
+                    for statement in guarding.close(await driver.intact()):
+                        await driver.execute(Sql(statement))
             except BaseException as error:
                 with suppress(Exception):
                     await block.__aexit__(type(error), error, error.__traceback__)
                 raise
-            # asyncpg has no hooks, and lets the errors of its socket through.
-            with self._explained(committing=True, hooks=not isinstance(driver, AsyncpgDriver)):
+            is_asyncpg = isinstance(driver, AsyncpgDriver)
+            with self._explained_asyncpg_commit if is_asyncpg else self._explained_commit:
                 await block.__aexit__(None, None, None)
             guarding.check_committed(self._tables)
 
@@ -167,7 +178,7 @@ class ApplicationSide:
 
     def in_transaction(self, connection: object) -> bool:
         """Whether `transaction` would be refused, since one is open."""
-        with self._explained():
+        with self._explained:
             return driver_of(connection).in_transaction()
 
     def _after_check(self, operation: Operation[T]) -> Operation[T]:
@@ -175,25 +186,6 @@ class ApplicationSide:
             yield from self._tables.check()
             self._checked = True
         return (yield from operation)
-
-    @contextmanager
-    def _explained(self, *, committing: bool = False, hooks: bool = True) -> Iterator[None]:
-        try:
-            yield
-        except CipherMQError:
-            raise
-        except Exception as error:
-            state = failures.sqlstate(error)
-            if state == _NO_CURSOR or (committing and state == _FAILED):
-                raise guard.broken() from error
-            # The application catches its driver's classes: to repeat a transaction, and for a
-            # deferred constraint or a hook of its own that fails at the commit.
-            of_socket = isinstance(error, OSError) and not (committing and hooks)
-            theirs = of_socket or failures.library(error) is not None
-            conflict = state in failures.CONFLICTS
-            if not theirs or conflict or (committing and not failures.is_temporary(error)):
-                raise
-            raise failures.explained(error, self._tables, "the application's database") from error
 
     def _blocking(self, connection: object) -> BlockingDriver:
         # A pool of ours knows whether there is a pooler, and then keeps psycopg from preparing.
@@ -230,11 +222,41 @@ class ApplicationSide:
             )
 
 
+class _ExplainedErrors:
+    """A block that turns a driver's error into one of ours. It has no state, so all threads and
+    transactions share it."""
+
+    def __init__(self, tables: TableSet, *, committing: bool = False, hooks: bool = True) -> None:
+        """`hooks` is whether the application's commit hooks may run in the block."""
+        self._tables = tables
+        self._committing = committing
+        self._hooks = hooks
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if not isinstance(error, Exception) or isinstance(error, CipherMQError):
+            return
+        committing = self._committing
+        state = failures.sqlstate(error)
+        if state == _NO_CURSOR or (committing and state == _FAILED):
+            raise guard.broken() from error
+        # Some errors keep their class, because the application catches them: a conflict, after
+        # which it repeats the transaction, and the failure of a deferred constraint or of a hook.
+        of_socket = isinstance(error, OSError) and not (committing and self._hooks)
+        of_driver = of_socket or failures.library(error) is not None
+        is_conflict = state in failures.CONFLICTS
+        if not of_driver or is_conflict or (committing and not failures.is_temporary(error)):
+            return
+        raise failures.explained(error, self._tables, "the application's database") from error
+
+
 class _Guarding:
     """Puts a guard on the driver's connection under a library's transaction, and removes it."""
 
-    def __init__(self, driver: BlockingDriver | AsyncDriver, *, cursor: bool) -> None:
-        self.guard = guard.TransactionGuard(cursor=cursor)
+    def __init__(self, driver: BlockingDriver | AsyncDriver, new: guard.TransactionGuard) -> None:
+        self.guard = new
         self.guard.is_returned = driver.is_returned
         self._driver = driver
         self._hooks: guard_hooks.Hooks | None = None
@@ -250,30 +272,30 @@ class _Guarding:
         if not self._driver.LENDS:
             self._hooks = guard_hooks.install(self._driver.raw(), self.guard)
 
-    def open(self) -> Operation[None]:
-        """The statements that the library's ``BEGIN`` doesn't carry."""
+    def open(self) -> list[str]:
+        """Return the guard's statements that the library's ``BEGIN`` doesn't carry."""
         if self._hooks is not None:
             if self._hooks.joins_commands:
-                return
+                return []
         elif self._driver.is_outermost():
             self._hooks = guard_hooks.install(self._driver.raw(), self.guard)
             if self._hooks.joins_commands and not self._hooks.in_transaction():
-                return  # no listener has made the library send it yet
-        for statement in list(self.guard.opening) if self._hooks is not None else ():
-            yield Sql(statement)
+                return []  # no listener has made the library send its ``BEGIN`` yet
+        return [] if self._hooks is None else list(self.guard.opening)
 
-    def close(self, intact: bool) -> Operation[None]:
-        """Raise unless the transaction is whole, and let the library commit it."""
+    def close(self, intact: bool) -> list[str]:
+        """Raise unless the transaction is whole, and let the library commit it. Return the guard's
+        statements that the library's ``COMMIT`` won't carry."""
         if not intact:
             raise guard.broken()
         if self._hooks is None:
-            return
+            return []
         self.guard.check_whole(self._hooks.in_transaction())
         self.guard.may_commit = True
-        if not self._hooks.joins_commands:
-            self.guard.is_off = True  # the hooks won't see the commit
-            for statement in self.guard.closing:
-                yield Sql(statement)
+        if self._hooks.joins_commands:
+            return []
+        self.guard.is_off = True  # the hooks won't see the commit
+        return self.guard.closing
 
     def check_committed(self, tables: TableSet) -> None:
         """Raise unless the commit that the library has reported is durable."""

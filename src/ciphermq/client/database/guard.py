@@ -11,14 +11,15 @@ the entry, and again at each attempt. Two defences prevent both:
   it would need a setting of the session, which a pooler would hand to other clients.
 
 Our statements are sent together with the library's own ``BEGIN`` and ``COMMIT``, and so take no
-round trip. This module only decides, and touches no connection.
+round trip. On a service's own connections, the Inbox's entry joins ``BEGIN`` in the same way. This
+module only decides, and touches no connection.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from ciphermq._common.threads import thread_and_task
 from ciphermq.errors import UsageError
@@ -77,11 +78,22 @@ def broken() -> UsageError:
     )
 
 
+class JoinedWrite(NamedTuple):
+    """A prepared write that can be sent together with ``BEGIN``. It returns one row if it has had
+    its effect. Otherwise it changes nothing, and its caller uses ordinary statements instead."""
+
+    prepare: str
+    """The ``PREPARE`` statement. A session remembers only one such statement."""
+    execute: str
+    """The ``EXECUTE`` statement. A script has no parameters, so each value must be a number or
+    hexadecimal digits."""
+
+
 class PooledSession:
     """What a pool of ours adds to the transactions of one connection, which has this object as its
     attribute ``ciphermq_session``."""
 
-    def __init__(self, settings: str, reset: str) -> None:
+    def __init__(self, settings: str, reset: str, *, may_join: bool) -> None:
         self.settings = settings
         """Statements that follow ``BEGIN``."""
         self.reset = reset
@@ -89,13 +101,21 @@ class PooledSession:
         self.has_begun = False
         """Whether the server has answered the present borrower's ``BEGIN``."""
         self.is_reset = True
+        self.may_join = may_join
+        """Whether a `JoinedWrite` may be sent on this connection."""
+        self.has_prepared = False
+        """Whether the session has the prepared statement of the `JoinedWrite`."""
 
 
 class TransactionGuard:
     """The guard of one transaction."""
 
-    def __init__(self, *, cursor: bool) -> None:
-        """`cursor`: whether to declare the cursor, after which ``SET TRANSACTION`` fails."""
+    def __init__(self, *, cursor: bool, joined: JoinedWrite | None = None) -> None:
+        """`cursor` is whether to declare the cursor, after which ``SET TRANSACTION`` fails.
+        `joined` is sent with ``BEGIN`` if the session allows that."""
+        self.has_made_joined_write = False
+        """Whether `joined` was sent, and has had its effect."""
+        self._joined = joined
         self.opening: list[str] = []
         self.closing = [f"SELECT {DURABLE}"]
         if cursor:
@@ -133,16 +153,18 @@ class TransactionGuard:
             raise broken()
 
     def script_for(self, command: str, in_transaction: bool) -> str | None:
-        """What to send in place of a library's own command; None: the command."""
+        """Return the script to send in place of a library's own command, or None if the command is
+        to be sent as it is."""
+        if command == "DEALLOCATE ALL" and self.session is not None:
+            self.session.has_prepared = False  # psycopg sends this command after each rollback
         if not self._applies(in_transaction):
             return None
-        reset = [] if self.session is None else [self.session.reset]
         if command.startswith("BEGIN"):
             if self.has_begun:
                 self.check(in_transaction)
                 return None
-            settings = [] if self.session is None else [self.session.settings]
-            return "; ".join([command, *settings, *self.opening])
+            return self._script_for_begin(command)
+        reset = [] if self.session is None else [self.session.reset]
         if command == "COMMIT" and self.may_commit and not (self._has_ended or self._has_refused):
             return "; ".join([*self.closing, "COMMIT", *reset])
         if command in ("COMMIT", "ROLLBACK"):
@@ -150,8 +172,38 @@ class TransactionGuard:
             return "; ".join(["ROLLBACK", *reset])
         return None
 
-    def sent(self, command: str) -> None:
-        """Note that the script for `command` has run. Raises `UsageError` for a stray commit."""
+    def _script_for_begin(self, command: str) -> str:
+        session = self.session
+        if session is None or not session.may_join:
+            self._joined = None
+        if session is None:
+            return "; ".join([command, *self.opening])
+        session.is_reset = False  # so that the pool closes the connection if this script fails
+        statements = [command, session.settings, *self.opening]
+        if self._joined is not None:
+            if not session.has_prepared:
+                session.has_prepared = True
+                statements.append(self._joined.prepare)
+            statements.append(self._joined.execute)
+        return "; ".join(statements)
+
+    def give_up_joining(self) -> bool:
+        """Send no more joined writes on this connection, after a script has failed. Return whether
+        that script had such a write, so that the command is to be repeated without it.
+
+        The application may have deallocated the prepared statement. Any other lasting error comes
+        again from the ordinary statements, whose caller can explain it.
+        """
+        if self._joined is None or self.session is None or self.has_begun:
+            return False
+        self.session.may_join = False
+        return True
+
+    def sent(self, command: str, status: str) -> None:
+        """Note that the script for `command` has run, and that its last statement has ended with
+        `status`. Raises `UsageError` for a stray commit."""
+        if self._joined is not None and not self.has_begun:
+            self.has_made_joined_write = status == "SELECT 1"
         self.has_begun = True
         if self.session is not None:
             self.session.has_begun = True

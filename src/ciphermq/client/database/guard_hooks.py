@@ -213,14 +213,18 @@ class _PsycopgHooks(_CursorHooks):
         script = self.guard.script_for(text, self.in_transaction())
         if script is None or connection.closed or connection.pgconn.pipeline_status:
             return (yield from type(connection)._exec_command(connection, command, *args, **kwargs))
-        if (error := (yield from self._run(script))) is not None:
+        outcome = yield from self._run(script)
+        if isinstance(outcome, Exception):
             if not connection.closed and self.in_transaction():
                 yield from self._run("ROLLBACK")  # the library takes the transaction for ended
-            raise error
-        self.guard.sent(text)
+            if not failures.is_temporary(outcome) and self.guard.give_up_joining():
+                return (yield from self._exec_command(command, *args, **kwargs))
+            raise outcome
+        self.guard.sent(text, outcome)
         return None
 
-    def _run(self, script: str) -> Generator[Any, Any, Exception | None]:
+    def _run(self, script: str) -> Generator[Any, Any, str | Exception]:
+        """Run a script, and return the status of its last statement, or the server's error."""
         psycopg, connection = _module("psycopg"), self.connection
         connection.add_notice_handler(self._notice)
         try:
@@ -236,7 +240,7 @@ class _PsycopgHooks(_CursorHooks):
                     result, encoding=connection.info.encoding
                 )
                 return error
-        return None
+        return (results[-1].command_status or b"").decode()
 
     def _notice(self, notice: Any) -> None:
         self.guard.lacks_standby |= notice.source_function == STANDBY_WAIT
@@ -261,7 +265,9 @@ class _AsyncpgHooks(Hooks):
 
     def _install(self) -> None:
         self._protocol, self.connection._protocol = self.connection._protocol, self
-        self.is_connected = self._protocol.is_connected  # each statement asks several times
+        # asyncpg calls these methods several times for each statement, and `__getattr__` is slow.
+        self.is_connected = self._protocol.is_connected
+        self.is_in_transaction = self._protocol.is_in_transaction
 
     def _remove(self) -> None:
         self.connection._protocol = self._protocol
@@ -295,17 +301,24 @@ class _AsyncpgHooks(Hooks):
         if script is None:
             self.check(text)
             return await self._protocol.query(text, timeout)
-        self.connection.add_log_listener(self._notice)
+        is_commit = command == "COMMIT"  # only a commit can wait for the standby
+        if is_commit:
+            self.connection.add_log_listener(self._notice)
         try:
-            await self._protocol.query(script, timeout)
+            status = await self._protocol.query(script, timeout)
         except Exception as error:
-            if failures.sqlstate(error) and self.in_transaction():
+            if not failures.sqlstate(error):
+                raise
+            if self.in_transaction():
                 with suppress(Exception):  # the library takes the transaction for ended
                     await self._protocol.query("ROLLBACK", timeout)
+            if not failures.is_temporary(error) and self.guard.give_up_joining():
+                return await self.query(text, timeout)
             raise
         finally:
-            self.connection.remove_log_listener(self._notice)
-        self.guard.sent(command)
+            if is_commit:
+                self.connection.remove_log_listener(self._notice)
+        self.guard.sent(command, status)
         return command
 
     def _notice(self, _connection: object, notice: Any) -> None:

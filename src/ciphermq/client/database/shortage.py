@@ -41,6 +41,8 @@ class ConnectionShortage:
     @property
     def has_queued_login(self) -> bool:
         """Whether a login seems to wait for the slot of another connection."""
+        if not self._logins:
+            return False
         beginnings = (at for process, at in self._logins.copy().values() if process == os.getpid())
         return any(clock.source.monotonic() - each >= _QUEUED_LOGIN for each in beginnings)
 

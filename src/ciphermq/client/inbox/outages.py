@@ -35,13 +35,18 @@ _REMEMBERED: Final = 4096
 _BEFORE_BLOCK: Final = "_ciphermq_before_block"
 
 
+def mark_as_before_block(error: InboxError) -> None:
+    """Mark an error of a transaction's start, which the message's effect can't have caused."""
+    setattr(error, _BEFORE_BLOCK, error.temporary)
+
+
 @contextmanager
 def before_block() -> Iterator[None]:
-    """Mark the errors of a transaction's start, which the message's effect can't have caused."""
+    """Call `mark_as_before_block` for an error of this block."""
     try:
         yield
     except InboxError as error:
-        setattr(error, _BEFORE_BLOCK, error.temporary)
+        mark_as_before_block(error)
         raise
 
 

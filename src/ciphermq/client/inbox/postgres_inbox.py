@@ -11,7 +11,7 @@ import asyncio
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar
 
@@ -22,9 +22,10 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.guard import JoinedWrite
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.inbox import postgres_tables as tables
-from ciphermq.client.inbox.outages import OutageProbe, before_block
+from ciphermq.client.inbox.outages import OutageProbe, before_block, mark_as_before_block
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo, sightings_of
 from ciphermq.client.receiving.inbox_base import (
     STORE_PRUNE,
@@ -159,64 +160,93 @@ class PostgresInbox(RemoteInbox):
         """
         todo = TransactionWork(self, work)
         return InboxTransaction(
-            partial(self._transaction, connection, todo),
-            partial(self._transaction_async, connection, todo),
+            partial(self.transaction_for, connection, todo),
+            partial(self.transaction_for_async, connection, todo),
         )
 
     @contextmanager
-    def _transaction(self, connection: C, work: TransactionWork) -> Iterator[C]:
-        seq, claimed = tables.new_seq(), [*work.asked]
-        with work, self._confirming(connection, work), ExitStack() as stack:
-            with before_block():
-                stack.enter_context(self._application.transaction(connection, work.committed))
-                work.leave_out(self._application.run(connection, self._claim(claimed, seq)))
-            self._writing.open = True
-            try:
-                yield connection
-            finally:
-                self._writing.open = False
-            if len(work.asked) < len(claimed):
-                self._application.run(connection, _withdraw(work, claimed, seq))
-            work.before_commit()
+    def transaction_for(self, connection: C, work: TransactionWork) -> Iterator[C]:
+        """Internal: do what `transaction` does, for a caller that reads the outcome from `work`.
 
-    @asynccontextmanager
-    async def _transaction_async(self, connection: C, work: TransactionWork) -> AsyncIterator[C]:
-        seq, claimed = tables.new_seq(), [*work.asked]
+        Yields `connection`, inside a transaction.
+        """
+        application = self._application
+        seq = tables.new_seq()
+        claimed = [*work.asked]
+        joined = self._joined_entry(claimed, seq)
+        has_begun = False
         with work:
-            async with self._confirming_async(connection, work), AsyncExitStack() as stack:
-                with before_block():
-                    await stack.enter_async_context(self._application.transaction_async(connection))
-                    claim = self._claim(claimed, seq)
-                    work.leave_out(await self._application.run_async(connection, claim))
-                yield connection
-                if len(work.asked) < len(claimed):
-                    await self._application.run_async(connection, _withdraw(work, claimed, seq))
-                work.before_commit()
-
-    @contextmanager
-    def _confirming(self, connection: object, work: TransactionWork) -> Iterator[None]:
-        """Make the entries durable for which a transaction was rolled back, before their acks."""
-        try:
-            yield
-        except (AlreadyDone, PartlyDone):
-            with work.confirming() as done, before_block():
-                if done:
-                    with self._application.transaction(connection, has_entry=False):
-                        self._application.run(connection, tables.confirm(done))
-            raise
+            try:
+                with application.transaction(connection, work.committed, joined=joined) as guard:
+                    if guard.has_made_joined_write:
+                        work.leave_out([0])
+                    else:
+                        work.leave_out(application.run(connection, self._claim(claimed, seq)))
+                    has_begun = self._writing.open = True
+                    try:
+                        yield connection
+                    finally:
+                        self._writing.open = False
+                    if len(work.asked) < len(claimed):
+                        application.run(connection, _withdraw(work, claimed, seq))
+                    work.before_commit()
+            except (AlreadyDone, PartlyDone):
+                self._confirm(connection, work)
+                raise
+            except InboxError as error:
+                if not has_begun:
+                    mark_as_before_block(error)
+                raise
 
     @asynccontextmanager
-    async def _confirming_async(
-        self, connection: object, work: TransactionWork
-    ) -> AsyncIterator[None]:
-        try:
-            yield
-        except (AlreadyDone, PartlyDone):
-            with work.confirming() as done, before_block():
-                if done:
-                    async with self._application.transaction_async(connection, has_entry=False):
-                        await self._application.run_async(connection, tables.confirm(done))
-            raise
+    async def transaction_for_async(self, connection: C, work: TransactionWork) -> AsyncIterator[C]:
+        """Internal: do what `transaction_for` does, on an asynchronous connection.
+
+        Yields `connection`, inside a transaction.
+        """
+        application = self._application
+        seq = tables.new_seq()
+        claimed = [*work.asked]
+        joined = self._joined_entry(claimed, seq)
+        has_begun = False
+        with work:
+            try:
+                async with application.transaction_async(connection, joined=joined) as guard:
+                    if guard.has_made_joined_write:
+                        work.leave_out([0])
+                    else:
+                        claim = self._claim(claimed, seq)
+                        work.leave_out(await application.run_async(connection, claim))
+                    has_begun = True
+                    yield connection
+                    if len(work.asked) < len(claimed):
+                        await application.run_async(connection, _withdraw(work, claimed, seq))
+                    work.before_commit()
+            except (AlreadyDone, PartlyDone):
+                await self._confirm_async(connection, work)
+                raise
+            except InboxError as error:
+                if not has_begun:
+                    mark_as_before_block(error)
+                raise
+
+    def _joined_entry(self, work: tables.Work, seq: int) -> JoinedWrite | None:
+        """Return the entry that may be sent with ``BEGIN``, or None. Only a service has the
+        connections for that."""
+        return None
+
+    def _confirm(self, connection: object, work: TransactionWork) -> None:
+        """Make the entries durable for which a transaction was rolled back, before their acks."""
+        with work.confirming() as done, before_block():
+            if done:
+                with self._application.transaction(connection, has_entry=False):
+                    self._application.run(connection, tables.confirm(done))
+
+    async def _confirm_async(self, connection: object, work: TransactionWork) -> None:
+        with work.confirming() as done, before_block():
+            if done:
+                async with self._application.transaction_async(connection, has_entry=False):
+                    await self._application.run_async(connection, tables.confirm(done))
 
     def claim(self, connection: object, origin: DeliveryInfo, index: int) -> bool:
         """Internal: note in the open transaction that one message is done, where there is no

@@ -20,16 +20,18 @@ from operator import itemgetter
 from typing import Final, NamedTuple, TypeVar
 
 from ciphermq._common import chance
+from ciphermq.client.database.guard import JoinedWrite
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.database.schema import TableSet
 from ciphermq.client.inbox import prune_history
 from ciphermq.client.receiving import seen_numbers
-from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.client.receiving.acks import DeliveryInfo, sightings_of
 from ciphermq.client.receiving.inbox_base import (
     SHORT_DIGEST,
     Known,
     done_elsewhere,
     has_named_queue,
+    is_first_delivery,
     made_ms,
     queue_of,
     retry_queue_of,
@@ -119,6 +121,29 @@ _HAS_OTHERS: Final = """
 """
 """A further column for both: whether the id had entries before. Serialisable transactions would
 conflict over this read. The order makes a plan use the index, even one made for an empty table."""
+_PREPARE_NEW_ENTRY: Final = """
+    PREPARE ciphermq_new_entry (text, text, text, int, text, text, bigint, bigint, boolean) AS
+    WITH message AS (
+        SELECT decode($1, 'hex') AS batch_id, convert_from(decode($2, 'hex'), 'UTF8') AS sender,
+            convert_from(decode($3, 'hex'), 'UTF8') AS queue
+    ), entered AS (
+        INSERT INTO ciphermq_inbox_done SELECT batch_id, sender, queue, $4, decode($5, 'hex')
+        FROM message
+        WHERE $8 >= coalesce((SELECT before_ms FROM ciphermq_inbox_forgotten), 0)
+            AND NOT ($9 AND (
+                SELECT other.place FROM ciphermq_inbox_done AS other
+                WHERE other.batch_id = decode($1, 'hex') ORDER BY other.sender LIMIT 1
+            ) IS NOT NULL)
+        ON CONFLICT DO NOTHING
+        RETURNING queue
+    ), sighted AS (
+        INSERT INTO ciphermq_inbox_sighting (queue, sighting, seq) OVERRIDING SYSTEM VALUE
+        SELECT queue, decode($6, 'hex'), $7 FROM entered WHERE $6 <> ''
+    )
+    SELECT FROM entered
+"""
+"""`_MARK_ONE` and the checks of `done_before` in one statement. It inserts nothing if the message
+is done, if it may have been forgotten, or if its id must be new and is not."""
 _WITHDRAW: Final = """
     WITH unsighted AS (
         DELETE FROM ciphermq_inbox_sighting
@@ -277,6 +302,28 @@ def claim(
     Raises `BatchTooOld` or `DuplicateConflict`: then the caller must roll back.
     """
     return (yield from done_before(work, (yield from mark(work, sightings, now_ms, seq))))
+
+
+def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int) -> JoinedWrite | None:
+    """Return a write that does the work of `claim` for one plainly new message, or None if these
+    messages need `claim` in any case."""
+    if bits.bit_count() != 1 or not origin.sender or not is_first_delivery(origin):
+        return None
+    queue = queue_of(origin)
+    sighting = b""
+    if origin.sighting is not None:
+        if origin.sighting.queue != queue:
+            return None
+        sighting = seen_numbers.encode(sightings_of([(origin, bits)])[0])
+    # The Inbox has looked up the id of a larger batch before its delivery.
+    id_must_be_new = origin.count == 1
+    execute = (
+        f"EXECUTE ciphermq_new_entry ('{origin.batch_id.hex()}', '{origin.sender.encode().hex()}',"
+        f" '{queue.encode().hex()}', {bits.bit_length() - 1:d},"
+        f" '{origin.digest[:SHORT_DIGEST].hex()}', '{sighting.hex()}', {seq:d},"
+        f" {made_ms(origin.batch_id):d}, {'true' if id_must_be_new else 'false'})"
+    )
+    return JoinedWrite(_PREPARE_NEW_ENTRY, execute)
 
 
 def done_before(work: Work, marks: Marks) -> Operation[list[Bitmap]]:

@@ -14,7 +14,9 @@ from typing import Final
 
 from ciphermq._common.threads import in_background
 from ciphermq.client.database import failures, private_attributes
+from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.service.borrowed import BorrowedConnection
+from ciphermq.service.database import cancellable
 from ciphermq.transport import sockets
 
 _CANCELLATION: Final = 0.25
@@ -22,8 +24,8 @@ _CANCELLATION: Final = 0.25
 
 
 @contextmanager
-def disconnecting(borrowed: BorrowedConnection) -> Iterator[Callable[[], None]]:
-    """Yields a function with which the event loop ends the transaction of a hung call.
+def disconnecting(call: HandlerCall, borrowed: BorrowedConnection) -> Iterator[None]:
+    """Close the connection of a shared transaction if its call times out during the block.
 
     Otherwise the transaction's other messages would wait for its locks, and time out too.
     """
@@ -41,14 +43,15 @@ def disconnecting(borrowed: BorrowedConnection) -> Iterator[Callable[[], None]]:
     def after_cancellation() -> None:
         asyncio.get_running_loop().call_later(_CANCELLATION, disconnect)
 
-    with own or nullcontext():
-        yield after_cancellation if borrowed.is_async else canceller(borrowed, disconnect)
+    cancel = after_cancellation if borrowed.is_async else canceller(borrowed, disconnect)
+    with own or nullcontext(), cancellable(call, cancel):
+        yield
 
 
 def canceller(
     borrowed: BorrowedConnection, then: Callable[[], None] = lambda: None
 ) -> Callable[[], None]:
-    """A function with which any thread cancels a blocking connection's running statement."""
+    """Return a function with which any thread cancels a blocking connection's running statement."""
     raw = borrowed.raw()
     request = getattr(raw, "cancel_safe", None) or getattr(raw, "cancel", None)
 

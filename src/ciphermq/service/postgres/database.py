@@ -37,7 +37,7 @@ from ciphermq.errors import CipherMQError, InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
 from ciphermq.service.borrowed import APPLICATION, BorrowedConnection
-from ciphermq.service.call_slots import SERVICE_SPARE_CALLS, NoConnection
+from ciphermq.service.call_slots import SERVICE_SPARE_CALLS
 from ciphermq.service.database import ServiceDatabase, cancellable, claim_outbox, staying_done
 from ciphermq.service.orm.sessions import in_greenlet
 from ciphermq.service.orm.sources import AlchemySource, DjangoSource
@@ -50,6 +50,7 @@ from ciphermq.service.postgres.application_session import (
     session_on,
     session_on_async,
 )
+from ciphermq.service.postgres.call_progress import CallProgress
 from ciphermq.service.postgres.cancelling import canceller, disconnecting
 from ciphermq.service.postgres.connections import ApplicationPool, connections_of
 from ciphermq.service.postgres.django_idle import IdleDjangoConnections
@@ -67,9 +68,7 @@ SERVICE_STALE_POOL: Final = 30.0  # limit
 """How long the application's pool may give a service read-only connections while the database has
 a primary. Then the service exits, for its supervisor to restart it."""
 
-SERVICE_CONNECTION_WAIT: Final = 150.0  # limit
-"""How long a call may wait for a pool or a login before its handler's timeout begins. psycopg's
-default for a login is 130 seconds."""
+_NO_BLOCK: Final = nullcontext()
 
 
 class PostgresDatabase(ServiceDatabase):
@@ -195,140 +194,121 @@ class PostgresDatabase(ServiceDatabase):
 
     # --- transactions ---------------------------------------------------------------------------
 
-    @contextmanager
-    def handler_transaction(self, inbox: PostgresInbox, call: HandlerCall) -> Iterator[Any]:
-        message = call.message
-        work = TransactionWork(inbox, [message])
-        with staying_done(work, message), self._borrowed(call) as borrowed:
-            with (
-                self._inbox_transaction(inbox, borrowed, work),
-                cancellable(call, canceller(borrowed)),
-                self.enclosing(borrowed),
-                borrowed.working() as db,
-            ):
-                yield db
-            borrowed.committed()
-
-    @asynccontextmanager
-    async def handler_transaction_async(
+    def handler_transaction(
         self, inbox: PostgresInbox, call: HandlerCall
-    ) -> AsyncIterator[Any]:
-        message = call.message
-        work = TransactionWork(inbox, [message])
-        with staying_done(work, message):
-            async with self._borrowed_async(call) as borrowed:
-                async with self._inbox_transaction_async(inbox, borrowed, work):
-                    with self.enclosing(borrowed):
-                        async with borrowed.working_async() as db:
-                            yield db
-                await borrowed.committed_async()
+    ) -> AbstractContextManager[Any]:
+        return self._call_transaction(inbox, call, is_shared=False)
 
-    @contextmanager
+    def handler_transaction_async(
+        self, inbox: PostgresInbox, call: HandlerCall
+    ) -> AbstractAsyncContextManager[Any]:
+        return self._call_transaction_async(inbox, call, is_shared=False)
+
     def shared_transaction(
         self, inbox: PostgresInbox, call: HandlerCall
-    ) -> Iterator[PostgresSharedTransaction]:
-        messages = call.messages
-        work = TransactionWork(inbox, messages)
-        with staying_done(work, messages[0]), self._borrowed(call) as borrowed:
-            shared = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
-            with (
-                disconnecting(borrowed) as end,
-                cancellable(call, end),
-                self._inbox_transaction(inbox, borrowed, work),
-            ):
-                borrowed.perform(shared.begin(), prepare=not self._pool.is_applications)
-                yield shared
-                work.keep_first(shared.count)
-            for part, message in zip(shared.committed_parts(), messages, strict=False):
-                with staying_done(work, message):
-                    part.committed()
+    ) -> AbstractContextManager[PostgresSharedTransaction]:
+        return self._call_transaction(inbox, call, is_shared=True)
 
-    @asynccontextmanager
-    async def shared_transaction_async(
+    def shared_transaction_async(
         self, inbox: PostgresInbox, call: HandlerCall
-    ) -> AsyncIterator[PostgresSharedTransaction]:
-        messages = call.messages
-        work = TransactionWork(inbox, messages)
-        with staying_done(work, messages[0]):
-            async with self._borrowed_async(call) as borrowed:
-                shared = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
-                with disconnecting(borrowed) as end, cancellable(call, end):
-                    async with self._inbox_transaction_async(inbox, borrowed, work):
-                        await borrowed.perform_async(shared.begin())
+    ) -> AbstractAsyncContextManager[PostgresSharedTransaction]:
+        return self._call_transaction_async(inbox, call, is_shared=True)
+
+    @contextmanager
+    def _call_transaction(
+        self, inbox: PostgresInbox, call: HandlerCall, *, is_shared: bool
+    ) -> Iterator[Any]:
+        """Borrow a connection, begin a transaction with the Inbox's entries, and commit after the
+        block. Yield the handler's `db`, or a `PostgresSharedTransaction` if `is_shared` is true."""
+        self._check_pool()
+        work = TransactionWork(inbox, call.messages)
+        with (
+            CallProgress(call, work) as progress,
+            self._django.in_call() if self._django else _NO_BLOCK,
+            self._pool.borrow() as borrowed,
+        ):
+            progress.note_connected()
+            self._was_refused = False
+            sends_before = self._sends
+            try:
+                with (
+                    disconnecting(call, borrowed) if is_shared else _NO_BLOCK,
+                    inbox.transaction_for(borrowed.connection, work),
+                ):
+                    progress.has_begun = True
+                    self._read_only_since = None
+                    if is_shared:
+                        shared = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
+                        borrowed.perform(shared.begin(), prepare=not self._pool.is_applications)
                         yield shared
                         work.keep_first(shared.count)
-                for part, message in zip(shared.committed_parts(), messages, strict=False):
+                    else:
+                        with (
+                            cancellable(call, canceller(borrowed)),
+                            self.enclosing(borrowed),
+                            borrowed.working() as db,
+                        ):
+                            yield db
+            except (InboxError, UsageError) as error:
+                if not progress.has_begun:
+                    self._not_begun(borrowed, error)
+                raise
+            if is_shared:
+                for part, message in zip(shared.committed_parts(), call.messages, strict=False):
                     with staying_done(work, message):
-                        await part.committed_async()
-
-    @contextmanager
-    def _borrowed(self, call: HandlerCall) -> Iterator[BorrowedConnection]:
-        self._check_pool()
-        call.restart_timeout(after=SERVICE_CONNECTION_WAIT)
-        borrowed = None
-        try:
-            with (
-                self._django.in_call() if self._django else nullcontext(),
-                self._pool.borrow() as borrowed,
-                self.waking_relay(),
-            ):
-                self._was_refused = False
-                call.restart_timeout()
-                yield borrowed
-        except Exception as error:
-            if borrowed is None:
-                raise _not_borrowed(error) from error
-            raise
+                        part.committed()
+            else:
+                borrowed.committed()
+            if self._sends != sends_before:
+                self._wake_relay()
 
     @asynccontextmanager
-    async def _borrowed_async(self, call: HandlerCall) -> AsyncIterator[BorrowedConnection]:
+    async def _call_transaction_async(
+        self, inbox: PostgresInbox, call: HandlerCall, *, is_shared: bool
+    ) -> AsyncIterator[Any]:
+        """Do what `_call_transaction` does, on an asynchronous connection. A timeout cancels the
+        call's task, and so its running statement."""
         self._check_pool()
-        call.restart_timeout(after=SERVICE_CONNECTION_WAIT)
-        borrowed = None
-        try:
+        work = TransactionWork(inbox, call.messages)
+        with CallProgress(call, work) as progress:
             async with self._pool.borrow_async() as borrowed:
-                with self.waking_relay():
-                    self._was_refused = False
-                    call.restart_timeout()
-                    yield borrowed
-        except Exception as error:
-            if borrowed is None:
-                raise _not_borrowed(error) from error
-            raise
-
-    @contextmanager
-    def _inbox_transaction(
-        self, inbox: PostgresInbox, borrowed: BorrowedConnection, work: TransactionWork
-    ) -> Iterator[None]:
-        """The Inbox's transaction. It has been committed if the block ends without an error."""
-        has_begun = False
-        try:
-            with inbox._transaction(borrowed.connection, work):  # noqa: SLF001
-                has_begun, self._read_only_since = True, None
-                yield
-        except (InboxError, UsageError) as error:
-            if not has_begun:
-                self._not_begun(borrowed, error)
-            raise
-
-    @asynccontextmanager
-    async def _inbox_transaction_async(
-        self, inbox: PostgresInbox, borrowed: BorrowedConnection, work: TransactionWork
-    ) -> AsyncIterator[None]:
-        has_begun = False
-        try:
-            async with inbox._transaction_async(borrowed.connection, work):  # noqa: SLF001
-                has_begun, self._read_only_since = True, None
-                # After a failure, tasks of the handler may still use the connection.
-                borrowed.must_discard = True
-                yield
-                borrowed.must_discard = False
-        except (InboxError, UsageError) as error:
-            if not has_begun:
-                await in_thread(self._not_begun, borrowed, error)
-            raise
+                progress.note_connected()
+                self._was_refused = False
+                sends_before = self._sends
+                try:
+                    with disconnecting(call, borrowed) if is_shared else _NO_BLOCK:
+                        async with inbox.transaction_for_async(borrowed.connection, work):
+                            progress.has_begun = True
+                            self._read_only_since = None
+                            # After a failure, tasks of the handler may still use the connection.
+                            borrowed.must_discard = True
+                            if is_shared:
+                                shared = PostgresSharedTransaction(
+                                    borrowed, self._settings, self.enclosing
+                                )
+                                await borrowed.perform_async(shared.begin())
+                                yield shared
+                                work.keep_first(shared.count)
+                            else:
+                                with self.enclosing(borrowed):
+                                    async with borrowed.working_async() as db:
+                                        yield db
+                            borrowed.must_discard = False
+                except (InboxError, UsageError) as error:
+                    if not progress.has_begun:
+                        await in_thread(self._not_begun, borrowed, error)
+                    raise
+                if is_shared:
+                    for part, message in zip(shared.committed_parts(), call.messages, strict=False):
+                        with staying_done(work, message):
+                            await part.committed_async()
+                else:
+                    await borrowed.committed_async()
+                if self._sends != sends_before:
+                    self._wake_relay()
 
     def _not_begun(self, borrowed: BorrowedConnection, error: InboxError | UsageError) -> None:
+        """Discard the connection of a transaction that could not begin. This method may block."""
         borrowed.must_discard = True
         if isinstance(error, UsageError):
             # The pool's connections don't suit. End the service: every message would be rejected.
@@ -347,7 +327,8 @@ class PostgresDatabase(ServiceDatabase):
         self._has_stale_pool = now - self._read_only_since > SERVICE_STALE_POOL
 
     def _check_pool(self) -> None:
-        """Not raised together with the pool's error, which would count as an outage."""
+        """Raise if the application's pool stays with a former primary. The next call does this,
+        because an error that has the pool's error as its context would count as an outage."""
         if self._has_stale_pool:
             raise InboxError(
                 f"the application's pool gives read-only connections, although {self._pool.login} "
@@ -454,10 +435,3 @@ class PostgresDatabase(ServiceDatabase):
                 former.close()
         session.check_same_database(self._outbox().read, str(self._pool.login))
         self._is_adopted = True
-
-
-def _not_borrowed(error: Exception) -> Exception:
-    """It is never a message's fault that there is no connection."""
-    if isinstance(error, UsageError):
-        return InboxError(str(error))
-    return NoConnection(error)

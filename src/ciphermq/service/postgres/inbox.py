@@ -1,6 +1,6 @@
 """A service's Inbox in PostgreSQL, which leaves a first delivery's lookup to its entry.
 
-Other receivers can't: their application may use a message without a transaction.
+Other receivers can't do that, because their application may use a message without a transaction.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.guard import JoinedWrite
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.inbox import postgres_tables as tables
 from ciphermq.client.inbox.postgres_inbox import PostgresInbox
@@ -17,6 +18,8 @@ from ciphermq.protocol.bitmap import Bitmap
 
 class ServiceInbox(PostgresInbox):
     """Looks messages up until an entry has shown that the transactions are not serialisable."""
+
+    _has_claimed = False
 
     @property
     def connection(self) -> OwnConnection:
@@ -41,9 +44,16 @@ class ServiceInbox(PostgresInbox):
             count = await self._own.run_async(tables.forget(self._now_ms() - remember_ms))
             yield count
 
+    def _joined_entry(self, work: tables.Work, seq: int) -> JoinedWrite | None:
+        # The first `_claim` also checks the version of the tables, so it must not be skipped.
+        if not (self._has_claimed and len(work) == 1):
+            return None
+        return tables.new_entry(*work[0], seq)
+
     def _claim(self, work: tables.Work, seq: int = 0) -> Operation[list[Bitmap]]:
         searches = any(origin.count == 1 for origin, _ in work)
         marks = yield from tables.mark(work, sightings_of(work), self._now_ms(), seq, searches)
+        self._has_claimed = True
         if marks.with_others is not None:
             self._trusts_entries = True
         elif searches and self._trusts_entries:  # this connection has another isolation level

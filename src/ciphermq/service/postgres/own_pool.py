@@ -63,7 +63,10 @@ class _Session(PooledSession):
     def __init__(self, info: SessionInfo, descriptor: int) -> None:
         role = info.local.get("role", "").replace('"', '""')
         settings = _KEEPALIVE + f'; SET LOCAL ROLE "{role}"' * bool(role)
-        super().__init__(settings, "; ".join([_RESET, *info.poolers_settings]))
+        reset = "; ".join([_RESET, *info.poolers_settings])
+        # A pooler may give each transaction another session, which lacks the prepared statement.
+        # And that statement reads the Inbox, over which serialisable transactions would conflict.
+        super().__init__(settings, reset, may_join=not (info.has_pooler or info.is_serialisable))
         self.server = info.server
         self.borrowed_at: float | None = None
         self.returned_at = 0.0
@@ -71,7 +74,12 @@ class _Session(PooledSession):
         """A descriptor of our own: the driver's may be closed and reused at any time."""
 
     def borrow(self) -> None:
-        self.has_begun, self.borrowed_at = False, clock.source.monotonic()
+        self.has_begun = False
+        self.borrowed_at = clock.source.monotonic()
+
+    def give_back(self) -> None:
+        self.borrowed_at = None
+        self.returned_at = clock.source.monotonic()
 
     def is_quiet(self) -> bool:
         """Whether it is still open. A server that has ended it has sent its reason."""
@@ -145,19 +153,21 @@ class OwnPool:
     def borrow(self) -> Iterator[BorrowedConnection]:
         """Borrow a connection of psycopg."""
         connection = self._take_idle() or self._connect()
-        borrowed, rows, cursors = (
-            BorrowedConnection(connection),
-            connection.row_factory,
-            connection.cursor_factory,
-        )
+        session = connection.ciphermq_session
+        borrowed = BorrowedConnection(connection)
+        factories = connection.row_factory, connection.cursor_factory
+        session.borrow()
         try:
-            with self._lending(connection.ciphermq_session):
-                yield borrowed
+            yield borrowed
+        except Exception as error:
+            self._note_error(session, error)
+            raise
         finally:
-            connection.row_factory, connection.cursor_factory = rows, cursors
+            session.give_back()
+            connection.row_factory, connection.cursor_factory = factories
             is_wanted = self._process == os.getpid() and len(self._idle) < self._most_idle
             is_idle = not connection.pgconn.transaction_status and not borrowed.must_discard
-            if is_wanted and is_idle and self._may_keep(connection.ciphermq_session):
+            if is_wanted and is_idle and self._may_keep(session):
                 self._idle.append(connection)
             else:
                 self._close(connection)
@@ -167,33 +177,31 @@ class OwnPool:
         """Borrow a connection of asyncpg."""
         pool = self._async_pools.get(asyncio.get_running_loop())
         connection = await (self._connect_async() if pool is None else pool.acquire())
-        self._idle_async.discard(private_attributes.driver_connection(connection))
+        raw = private_attributes.driver_connection(connection)
+        self._idle_async.discard(raw)
+        session = raw.ciphermq_session
+        session.borrow()
         try:
-            with self._lending(connection.ciphermq_session):
-                yield BorrowedConnection(connection, is_async=True)
+            yield BorrowedConnection(connection, is_async=True)
+        except Exception as error:
+            self._note_error(session, error)
+            raise
         finally:
+            session.give_back()
             if pool is None:
                 connection.terminate()
             else:
                 with suppress(Exception):  # the pool has closed it, and the outcome is known
                     await pool.release(connection)
 
-    @contextmanager
-    def _lending(self, session: _Session) -> Iterator[None]:
-        session.borrow()
-        try:
-            yield
-        except Exception as error:
-            # The others lead to the former primary too. And only a new connection can confirm an
-            # error that ends the service.
-            is_final = isinstance(error, InboxError) and not error.temporary
-            if is_final or failures.is_read_only(error):
-                session.interrupt()
-                self._interrupt_idle()
-            raise
-        finally:
-            session.borrowed_at = None
-            session.returned_at = clock.source.monotonic()
+    def _note_error(self, session: _Session, error: Exception) -> None:
+        """Close this connection and the idle ones after an error that they would all repeat."""
+        # If one connection is read-only, the others lead to the former primary too. And only a new
+        # connection can confirm an error that ends the service.
+        is_final = isinstance(error, InboxError) and not error.temporary
+        if is_final or failures.is_read_only(error):
+            session.interrupt()
+            self._interrupt_idle()
 
     def _take_idle(self) -> Any:
         with suppress(IndexError):

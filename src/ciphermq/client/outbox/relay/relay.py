@@ -196,6 +196,11 @@ class Relay:
 
                 monitor = await stack.enter_async_context(monitoring(self._outbox, http))
                 monitor.relay = self
+            await self.run_without_signals()
+
+    async def run_without_signals(self) -> None:
+        """Internal: do what `run` does, but leave signals and monitoring to the caller."""
+        async with AsyncExitStack() as stack:
             task = await self._start(waits=True)
             stack.push_async_exit(self)
             await self._supervise(task)

@@ -1,0 +1,51 @@
+"""How far a call's transaction in PostgreSQL has come, which decides what an error means."""
+
+from __future__ import annotations
+
+from typing import Final, Self
+
+from ciphermq.client.receiving.calls.call import HandlerCall
+from ciphermq.client.receiving.inbox_base import TransactionWork
+from ciphermq.errors import InboxError, UsageError
+from ciphermq.service.call_slots import NoConnection
+from ciphermq.service.database import log_failed_hook
+
+SERVICE_CONNECTION_WAIT: Final = 150.0  # limit
+"""How long a call may wait for a pool or a login before its handler's timeout begins. psycopg's
+default for a login is 130 seconds."""
+
+
+class CallProgress:
+    """The block from a call's wait for a connection until the call has returned that connection.
+
+    Two kinds of error are never the message's fault. An error before the call has a connection
+    becomes `NoConnection`. An error after the commit is logged and suppressed.
+    """
+
+    has_begun = False
+    """Whether the transaction has begun, and has the Inbox's entries."""
+    _is_connected = False
+
+    def __init__(self, call: HandlerCall, work: TransactionWork) -> None:
+        self._call = call
+        self._work = work
+
+    def __enter__(self) -> Self:
+        self._call.restart_timeout(after=SERVICE_CONNECTION_WAIT)
+        return self
+
+    def note_connected(self) -> None:
+        """Start the handler's timeout, now that the call has a connection."""
+        self._is_connected = True
+        self._call.restart_timeout()
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        if not self._is_connected:
+            if isinstance(error, UsageError):  # no later attempt would work, so the service ends
+                raise InboxError(str(error)) from error
+            raise NoConnection(error) from error
+        if self._work.has_committed:
+            log_failed_hook(self._call.messages[0], error)
+        return self._work.has_committed
