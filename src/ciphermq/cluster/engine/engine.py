@@ -6,10 +6,10 @@ The path of a batch::
                                           ▲                           │
                                           └── dead letters, the rest ─┘    ack: when all is settled
 
-`publish` goes straight to RabbitMQ. RabbitMQ's deliveries go through the same `Broker` as in the
-embedded engine, which decides about credit, attempts, timeouts and dead letters. The broker has one
-`Queue` for each declared queue, for its settings and routes, and one for each `QueueReader`, which
-holds that reader's deliveries.
+A publish goes straight to RabbitMQ. RabbitMQ's deliveries go through the same `Broker` as in the
+embedded engine, which decides about credit, attempts, timeouts and dead letters. The broker has two
+kinds of `Queue`. Each declared queue has one, which holds its settings and routes. Each
+`QueueReader` has another, which holds that reader's deliveries.
 
 This module builds the parts, and passes each request to the one that handles it: `topology` for
 declarations, `ingress` for publishes, `reader_manager` and `deliveries` for what RabbitMQ delivers,
@@ -118,9 +118,10 @@ class RabbitEngine:
         may_return: bool = True,
         clock: BrokerClock | None = None,
     ) -> None:
-        """`topology`: the declarations of this cluster's servers.
+        """Prepare the engine. `topology` stores the declarations that the cluster's servers share.
 
-        `may_return`: whether this server may use the cluster again after a move back.
+        `may_return` says whether this server may use the cluster even though its queues were moved
+        back to a journal.
         """
         self._may_return = may_return
         self.clock = clock or BrokerClock()
@@ -131,7 +132,8 @@ class RabbitEngine:
         self._store = DeliveredBatches(self.clock.time_of_day)
         bounds = limits or BrokerLimits()
         self._max_queues = bounds.max_queues
-        # The broker has queues of readers, too, which don't count.
+        # The broker's own queue limit is lifted, because it would also count the readers' queues.
+        # `ClusterTopology` enforces the real limit.
         self._broker = Broker(self._store, msgspec.structs.replace(bounds, max_queues=2**62))
         self._readers = QueueReaders()
         self._tasks = EngineTasks()
@@ -212,7 +214,7 @@ class RabbitEngine:
         await self._shared.set_moved_back(moved=False)
 
     async def stop(self) -> None:
-        """Confirm what was accepted, and requeue what is not settled."""
+        """Finish the publishes that were accepted, requeue unsettled messages, and disconnect."""
         if not self._tasks.running:
             return
         self._tasks.running = False
@@ -222,7 +224,7 @@ class RabbitEngine:
         try:
             async with asyncio.timeout(_STOP_TIMEOUT):
                 await self._manager.stop()
-                await self._tasks.finish()  # of a channel that was lost meanwhile
+                await self._tasks.finish()  # a channel lost meanwhile may have started more tasks
                 await self._intake.timeouts.stop()
         except TimeoutError:
             _log.warning("RabbitMQ does not answer: it delivers again what was not settled")
@@ -230,13 +232,15 @@ class RabbitEngine:
         await self._notices.stop()
         await self._tasks.cancel()
         await self._losses.record()
-        # This closes all channels, which takes less than closing each.
+        # Closing the connections closes all channels, which is faster than closing each channel.
         await self._writing.close()
         await self._pool.close()
         await self._reading.close()
 
     def deduplicate_with(self, key: bytes, published: Iterable[DedupRecord]) -> None:
-        """Deduplicate what was published at another engine, whose fingerprints have this key.
+        """Drop duplicates of the batches `published` at another engine.
+
+        `key` is the key of that engine's fingerprints.
 
         Call this before anything is published here.
         """
@@ -447,7 +451,7 @@ class RabbitEngine:
     # --- topology -----------------------------------------------------------------------------
 
     def _on_notice(self, notice: str) -> None:
-        """Learn what another server has changed."""
+        """Pass a notice from any server to each part that may be interested."""
         if not self._tasks.running:
             return
         self.backlog.on_notice(notice)
@@ -473,7 +477,7 @@ class RabbitEngine:
         return self._info(await self._topology.declare_queue(spec))
 
     async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
-        """Change properties of a queue for all servers, see `updated_limits`."""
+        """Change a queue's properties for all servers. See `updated_limits`."""
         self._tasks.require_running()
         await self._topology.find(name)
         self.arrivals.require(name)
@@ -489,7 +493,7 @@ class RabbitEngine:
         self._dispatch.wake()
 
     async def set_paused(self, name: str, *, paused: bool) -> None:
-        """Stop or resume a queue's deliveries at all servers, see `pausing`."""
+        """Pause or resume a queue's deliveries at all servers. See `pausing`."""
         self._tasks.require_running()
         await self._topology.find(name)
         self.arrivals.require(name)
@@ -505,7 +509,8 @@ class RabbitEngine:
         self._manager.end(name, f"queue {name!r} was deleted")
         self.backlog.emptied(name)
         for entry in self._broker.state.queues[name].entries():
-            # It is on its way there, and comes again from the queue where it was.
+            # These messages were being moved into the deleted queue. Don't ack their originals, so
+            # that RabbitMQ redelivers them from their source queue.
             self._store.disown(entry.batch.seq)
 
     async def delete_queue(
@@ -534,7 +539,8 @@ class RabbitEngine:
     # --- metrics ------------------------------------------------------------------------------
 
     def _info(self, queue: Queue) -> QueueInfo:
-        """Return a queue's counts: exact for this server, a moment old for RabbitMQ."""
+        """Return a queue's counts. This server's part is exact, and RabbitMQ's part is slightly
+        stale."""
         name = queue.spec.name
         here = [reader.queue.info for reader in self._readers.of(name)]
         waiting, consumers = self._declarations.recent_counts(name)
@@ -562,7 +568,8 @@ class RabbitEngine:
         return msgspec.structs.replace(state, held_up_by=PAUSED) if paused else state
 
     def oldest_message_ms(self, name: str) -> int:
-        """Return since when a queue's oldest message has waited; `backlog` estimates a part."""
+        """Return since when a queue's oldest message has waited. For RabbitMQ, this is
+        an estimate."""
         return earliest([self.backlog.since_ms(name), self._held_ages.oldest_ms(name)])
 
     async def oldest_sealed(self, names: list[str], since_ms: int) -> list[OldestSealed]:
@@ -577,8 +584,8 @@ class RabbitEngine:
         ]
 
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return the queues with chunks of payloads whose names begin so."""
-        # No name has such characters, and PostgreSQL fails on a NUL.
+        """Return the chunk queues of the large payloads whose names begin with `prefix`."""
+        # No queue's name has unprintable characters, and PostgreSQL would fail on a NUL.
         return await self._uploads.begun(prefix) if prefix.isprintable() else []
 
     def exchange(self, name: str) -> ExchangeSpec | None:
@@ -596,15 +603,14 @@ class RabbitEngine:
     # --- publishing ---------------------------------------------------------------------------
 
     def publish(self, publish: PublishRequest) -> Awaitable[Published]:
-        """Publish a batch to RabbitMQ; the result comes with its confirm.
+        """Publish a batch to RabbitMQ. The result is ready when RabbitMQ has confirmed the batch.
 
-        A duplicate is dropped if RabbitMQ has confirmed the original to this server, or is about
-        to.
+        A duplicate is dropped if this server has published the original, or is still publishing it.
         """
         return self._uploads.publish(publish)
 
     def _on_published(self, header: Header) -> None:
-        self._dispatch.wake()  # it sets the timer after which the batch is no longer deduplicated
+        self._dispatch.wake()  # the dispatch sets the timer that ends the batch's deduplication
         self._store.emit("published", header.batch_id, header.count)
 
     # --- delivering ---------------------------------------------------------------------------
@@ -622,7 +628,8 @@ class RabbitEngine:
         exclusive: bool = False,
         kind: MessageKind | None = None,
     ) -> int:
-        """Start a consumer, which replaces an older one of its client and name at any server."""
+        """Start a consumer. It replaces an older consumer with the same client and name, at any
+        server."""
         reader = await self._manager.open(queue, client)
         number = self._dispatch.consume(
             reader.key,
@@ -664,7 +671,7 @@ class RabbitEngine:
         self._manager.close_unused()
 
     def release(self, owner: object, *, lost: bool = False) -> None:
-        """End a connection's consumers and deliveries; `lost`: the connection broke."""
+        """End a connection's consumers and deliveries. `lost` says that the connection broke."""
         self._broker.release(owner, self._clock(), lost=lost and self._tasks.running)
         self._dispatch.wake()
         self._manager.close_unused()
@@ -678,7 +685,7 @@ class RabbitEngine:
         messages: int,
         kind: MessageKind | None = None,
     ) -> list[Delivery]:
-        """Deliver the oldest batches until they hold `messages` or none is left."""
+        """Deliver the oldest batches, until they add up to `messages` or the queue is empty."""
         await self._admin.with_dead_letters(queue)
         reader = await self._manager.open(queue, client)
         found: list[Delivery] = []
@@ -698,12 +705,12 @@ class RabbitEngine:
         return found
 
     async def check_route(self, header: Header, size: int) -> None:
-        """Raise `Unroutable`, say, if a batch with this header has nowhere to go."""
+        """Raise an error such as `Unroutable` if no queue would take a batch with this header."""
         await self._topology.targets(header)
         self._broker.check_route(header, size)
 
     async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
-        """Return a chunk of the payload of an unacked manifest."""
+        """Return a chunk of the large payload whose manifest is the unacked delivery `tag`."""
         return await self._payloads.read(owner, tag, chunk)
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
@@ -743,7 +750,8 @@ class RabbitEngine:
     # --- operators ----------------------------------------------------------------------------
 
     async def purge(self, queue: str) -> int:
-        """Remove all messages that are not unacked; those in RabbitMQ count as one a batch."""
+        """Remove all waiting messages, and return their number. A batch in RabbitMQ counts
+        as one."""
         return await self._admin.purge(queue)
 
     async def peek(
@@ -759,17 +767,19 @@ class RabbitEngine:
         return await self._admin.redrive(queue, messages=messages, check=check)
 
     async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, Sealed]:
-        """Return the batch that has a dead letter."""
+        """Return the batch that contains the dead letter `broker_id`."""
         return await self._admin.read_dead(queue, broker_id)
 
     async def redrive_dead(
         self, queue: str, broker_id: int, check: RedriveCheck | None = None
     ) -> None:
-        """Move one dead letter back; the rest of its batch goes to the dead letters' end."""
+        """Move one dead letter back. The rest of its batch goes to the end of the dead-letter
+        queue."""
         await self._admin.redrive_dead(queue, broker_id, check)
 
     async def drop_dead(self, queue: str, broker_id: int) -> None:
-        """Delete one dead letter; the rest of its batch goes to the dead letters' end."""
+        """Delete one dead letter. The rest of its batch goes to the end of the
+        dead-letter queue."""
         await self._admin.drop_dead(queue, broker_id)
 
     def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
@@ -792,7 +802,7 @@ class RabbitEngine:
 
     def on_event(self, callback: Event, *, published: bool = True) -> None:
         """Call `callback` for each event of a batch, see `Engine.on_event`."""
-        del published  # it costs little beside what RabbitMQ does for a batch
+        del published  # reporting publishes always is cheap compared with RabbitMQ's work
         self._store.events.append(callback)
 
     def tell_servers(self, group: str) -> None:
@@ -800,7 +810,7 @@ class RabbitEngine:
         self._notices.send(GROUP + group)
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` with the name of a group that has changed; empty: any."""
+        """Call `callback` with the name of each group that changes, or with "" if any may have."""
         self._on_group_change.append(callback)
 
     def on_loss(self, callback: Callable[[str], None]) -> None:
@@ -817,21 +827,22 @@ class RabbitEngine:
 
     @property
     def sync_times(self) -> Histogram | None:
-        """None, since RabbitMQ does the syncing."""
+        """Always None, because RabbitMQ does the syncing."""
         return None
 
     def unavailable(self) -> str | None:
-        """Return why RabbitMQ takes no messages now; None if it does."""
+        """Return why RabbitMQ accepts no messages now, or None if it does."""
         if failure := self._reading.failure or self.outage():
             return failure
         return "RabbitMQ has an alarm and accepts no messages" if self._writing.blocked() else None
 
     def outage(self) -> str | None:
-        """Return why this server has been without RabbitMQ for long; None if it has not."""
+        """Return why this server is cut off from RabbitMQ, or None unless that has lasted
+        a while."""
         return self._health.outage
 
     async def lacks_catalog_alone(self) -> bool:
-        """Whether this server can't use PostgreSQL, and another server says that it can."""
+        """Return whether this server can't use PostgreSQL although another server can."""
         return await self._health.lacks_catalog_alone()
 
     def journal_id(self) -> str:

@@ -1,9 +1,9 @@
 """Refuses batches for a queue that is being deleted because it is empty.
 
-RabbitMQ confirms a message that is in flight to a queue when the queue is deleted, and stores it
-nowhere. So the deleting server first notifies all servers. Until it has finished, they refuse
-batches for that queue, and hold back the confirms of those in flight. The outcome then decides
-whether such a confirm is true.
+If a queue is deleted while a message is on its way there, RabbitMQ confirms the message but stores
+it nowhere. So the deleting server first notifies all servers. Until the deletion has finished, they
+refuse new batches for that queue, and hold back the confirms of batches in flight. The deletion's
+outcome then decides whether such a confirm can be trusted.
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ from ciphermq.errors import Unavailable
 
 _BEGINS: Final = "deletion begins "
 _ENDS: Final = "deletion ends "
-"""The outcome and the queue's name follow."""
+"""The prefix of the notice that ends a deletion. The outcome and the queue's name follow."""
 _FENCE_TIMEOUT: Final = 60.0
-"""Seconds after which a queue is open again, if the deleting server has crashed. That is more than
-the timeouts of a deletion's notice and probe together."""
+"""Seconds after which a queue accepts batches again, in case the deleting server has crashed. This
+is longer than the timeouts of a deletion's notice and probe together."""
 _NOTICE_TIMEOUT: Final = 5.0
-"""RabbitMQ takes no notice during an alarm. It takes no batch then, either."""
+"""Seconds to wait until the notice of a deletion is confirmed. During an alarm RabbitMQ accepts no
+notice, but going on is safe, because it accepts no batch either."""
 _OUTCOME_TTL: Final = 600.0
 """Seconds for which an outcome is remembered: longer than a publish waits for its confirm."""
 
@@ -35,9 +36,9 @@ class DeletionOutcome(StrEnum):
     """The fate of the batches that RabbitMQ confirmed during a deletion."""
 
     KEPT = "kept"
-    """The queue was not touched, and holds them all."""
+    """The queue was not deleted, and holds all of these batches."""
     DELETED = "deleted"
-    """The queue is gone, and had none of them."""
+    """The queue was deleted, and none of these batches had reached it."""
     UNKNOWN = "unknown"
 
 
@@ -51,17 +52,21 @@ class FencedDeletion:
 
 
 class DeletionFence:
-    """The queues that any server is deleting with ``if_empty``."""
+    """Tracks the queues that any server is deleting with ``if_empty``."""
 
     def __init__(self, notices: ServerNotices) -> None:
         self._notices = notices
         self._running: dict[str, FencedDeletion] = {}
         self._ended: dict[str, tuple[float, DeletionOutcome]] = {}
-        """The last deletion that has touched each queue, and its end; the oldest comes first."""
+        """For each queue, the end time and outcome of the last deletion that may have removed it.
+        The oldest comes first."""
 
     @asynccontextmanager
     async def around(self, name: str) -> AsyncIterator[FencedDeletion]:
-        """Have all servers refuse batches for a queue. The caller keeps the outcome up to date."""
+        """Make all servers refuse batches for a queue during the block.
+
+        The caller must keep the `outcome` of the yielded deletion up to date.
+        """
         deletion = self._begin(name)
         try:
             await self._notices.send_and_wait(_BEGINS + name, _NOTICE_TIMEOUT)
@@ -71,7 +76,7 @@ class DeletionFence:
             self._notices.send(f"{_ENDS}{deletion.outcome} {name}")
 
     def on_notice(self, notice: str) -> None:
-        """Follow a deletion that a server has announced."""
+        """Track the start or end of a deletion that a server has announced."""
         if notice.startswith(_BEGINS):
             self._begin(notice.removeprefix(_BEGINS))
         elif notice.startswith(_ENDS):
@@ -85,7 +90,8 @@ class DeletionFence:
         return deletion
 
     def _end(self, name: str, outcome: DeletionOutcome) -> None:
-        if (deletion := self._running.pop(name, None)) is None:  # this server's own notice
+        # Our own notice, which `around` has handled already.
+        if (deletion := self._running.pop(name, None)) is None:
             return
         deletion.ended.set()
         if outcome is not DeletionOutcome.KEPT:
@@ -109,10 +115,12 @@ class DeletionFence:
                 raise _send_again(name)
 
     async def check_confirm(self, queues: Sequence[str], since: float, *, needs_all: bool) -> None:
-        """Raise `Unavailable` if a deletion makes the confirm of a batch untrue or uncertain.
+        """Wait for deletions of `queues`, and raise `Unavailable` if one may have lost a confirmed
+        batch.
 
-        `since`: when it was published, by `time.monotonic`.
-        `needs_all`: its sender has named the queues. An exchange's batch needs only one of them.
+        `since` is when the batch was published, by `time.monotonic`. `needs_all` says that the
+        sender named the queues, so each must have the batch. A batch sent through an exchange needs
+        only one of them.
         """
         deleted = []
         for name in queues if self._running or self._ended else ():

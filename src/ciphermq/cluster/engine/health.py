@@ -18,7 +18,8 @@ _CHECK_INTERVAL: Final = 0.5
 _CATALOG: Final = "catalog"
 """The subject of the roll call that asks which servers can use PostgreSQL."""
 _ALARM_PROBE: Final = "alarm probe"
-"""A notice that all servers ignore."""
+"""A notice that all servers ignore. It is published only to find out whether RabbitMQ has an alarm.
+"""
 _PROBE_TIMEOUT: Final = 2.0
 
 _log = get_logger("engine")
@@ -44,7 +45,7 @@ class ServerHealth:
         self._roll_call = roll_call
         self._has_catalog = has_catalog
         self.outage: str | None = None
-        """Why this server has been without RabbitMQ for long; None if it has not."""
+        """Why this server is cut off from RabbitMQ, or None unless that has lasted a while."""
         roll_call.subjects[_CATALOG] = self._answer
 
     async def watch_connections(self) -> None:
@@ -52,8 +53,9 @@ class ServerHealth:
         while True:
             outage = self._find_outage()
             if outage is not None and self.outage is None:
-                # The readers must lose their channels before they lose their clients. Otherwise
-                # they cancel their consumers, and publish copies of what RabbitMQ has requeued.
+                # An outage disconnects the clients, so abort the readers' connections first.
+                # Otherwise the readers would cancel their consumers, and then publish copies of
+                # batches that RabbitMQ has already requeued.
                 for connection in self._pool.in_use():
                     connection.leave()
                 await asyncio.sleep(_CHECK_INTERVAL)
@@ -61,14 +63,19 @@ class ServerHealth:
             await asyncio.sleep(_CHECK_INTERVAL)
 
     def _find_outage(self) -> str | None:
-        """Each purpose counts: a firewall or a changed password may stop only new connections."""
+        """Return the reason if the connections for any one purpose are all cut off, or else None.
+
+        One purpose is enough, because a firewall or a changed password may block only new
+        connections.
+        """
         for connections in ([self._reading], [self._writing], self._pool.in_use()):
             if connections and all(each.is_cut_off() for each in connections):
                 return connections[0].failure or "no RabbitMQ node answers this server"
         return None
 
     async def keep_connecting(self) -> None:
-        """Retry failed connections until cancelled: a server without clients might never do so."""
+        """Retry failed connections until cancelled. Without clients, nothing else would
+        retry them."""
         while True:
             await asyncio.sleep(_CHECK_INTERVAL)
             for connection in (self._writing, self._reading, *self._pool.in_use()):
@@ -91,13 +98,14 @@ class ServerHealth:
         while True:
             await asyncio.sleep(_CHECK_INTERVAL)
             if not self._writing.blocked():
-                # The connection may be a new one, which hears of an alarm only when it publishes.
+                # The connection may be new, and RabbitMQ tells a connection of an alarm only when
+                # it publishes. So publish something before believing that the alarm has ended.
                 await self._notices.send_and_wait(_ALARM_PROBE, _PROBE_TIMEOUT)
                 if not (self._writing.blocked() or self._writing.is_connecting):
                     return
 
     async def lacks_catalog_alone(self) -> bool:
-        """Whether this server can't use PostgreSQL, and another server says that it can."""
+        """Return whether this server can't use PostgreSQL although another server can."""
         if self._has_catalog():
             return False
         try:

@@ -48,7 +48,7 @@ _Key = tuple[str, bytes]
 
 
 class ClientIngress:
-    """The batches that clients send to this server."""
+    """Publishes the batches that clients send to this server, in order and without duplicates."""
 
     def __init__(
         self,
@@ -63,7 +63,8 @@ class ClientIngress:
         clock: BrokerClock,
         on_published: Callable[[Header], None],
     ) -> None:
-        """`on_published` is called when RabbitMQ has confirmed a batch."""
+        """Connect to the engine's other parts. `on_published` is called for each
+        confirmed batch."""
         self._broker = broker
         self._topology = topology
         self._repair = repair
@@ -78,14 +79,17 @@ class ClientIngress:
         self._running: dict[_Key, tuple[bytes, asyncio.Task[Published]]] = {}
         """The publishes in flight, in the order of their arrival."""
         self._refused: dict[_Key, dict[str, str]] = {}
-        """The queues that have refused a batch or an earlier one of its client, and why."""
+        """For each batch in flight, the queues that have refused it or an earlier batch of the same
+        client, with their reasons."""
         self._sends = 0
         self._last_confirmed: dict[tuple[str, ...], tuple[int, str]] = {}
-        """The number and the batch of the latest confirmed send on each route in `_last`."""
+        """For each route in `_last`, the sequence number and the id of its latest confirmed batch.
+        """
         self._last: dict[tuple[str, ...], str] = {}
-        """The id of the last batch from each client to the same queues."""
+        """The id of the last batch on each route. A route is a client followed by the queues that
+        it sends to."""
         self._lookup_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """A lock for each client, while the queues for one of its batches are looked up."""
+        """A lock for each client, held while the queues for one of its batches are looked up."""
         self._stopping = False
         self.counters: Counter[str] = Counter()
 
@@ -93,11 +97,12 @@ class ClientIngress:
         return len(self._running)
 
     def deduplicate_with(self, key: bytes) -> None:
-        """Make fingerprints with another engine's key, so that its batches are deduplicated."""
+        """Use another engine's fingerprint key, so that duplicates of its batches
+        are recognised."""
         self._fingerprint = Fingerprints(key).of
 
     async def stop(self) -> None:
-        """Accept nothing more, and wait for what was accepted."""
+        """Refuse new publishes, and wait for the publishes in flight."""
         self._stopping = True
         running = [task for _, task in self._running.values()]
         await asyncio.gather(*running, return_exceptions=True)
@@ -105,9 +110,10 @@ class ClientIngress:
     def publish(
         self, publish: PublishRequest, to: list[str] | None = None
     ) -> asyncio.Task[Published]:
-        """Publish a batch; the task ends with RabbitMQ's confirm.
+        """Start publishing a batch, and return a task that ends when RabbitMQ has confirmed it.
 
-        `to`: its queues, regardless of what is bound to its exchange by now.
+        If `to` is given, the batch goes to exactly these queues, whatever is bound to its exchange
+        by now.
         """
         loop = asyncio.get_running_loop()
         mark = self._fingerprint(publish.sealed)
@@ -123,7 +129,9 @@ class ClientIngress:
         def done(_: object) -> None:
             queues = self._refused.get(key)
             if queues and not task.cancelled() and isinstance(task.exception(), _RETRYABLE):
-                self._refuse_behind(key, queues)  # more may have come before its session hears it
+                # Again, because more batches may have arrived before the client's session learnt of
+                # the refusal.
+                self._refuse_behind(key, queues)
             self._refused.pop(key, None)
             del self._running[key]
             self._publisher.release(size)
@@ -175,8 +183,8 @@ class ClientIngress:
     async def _repair_route(
         self, publish: PublishRequest, names: list[str], error: Refused
     ) -> NoReturn:
-        """Repair the missing parts of a batch's route in RabbitMQ, and have the client send it
-        again."""
+        """Redeclare what RabbitMQ lacks of a batch's route, and raise so that the
+        client resends."""
         header = publish.header
         self._refuse_behind((publish.client, header.batch_id), dict.fromkeys(names, str(error)))
         await self._repair.route(header.exchange, names)
@@ -186,9 +194,10 @@ class ClientIngress:
     async def _send(
         self, publish: PublishRequest, names: list[str], now: int, *, exactly: bool
     ) -> None:
-        """Publish a batch that may be delivered at once."""
+        """Publish a batch that has no delay."""
         client, header = publish.client, publish.header
-        # Without an exchange and a key, it goes to the inboxes of its receivers.
+        # A batch without an exchange and a routing key goes to its receivers' inboxes, which must
+        # be listed by name.
         exactly = exactly or (not header.exchange and not header.routing_key)
         exactly |= is_costly(self._broker.topology.exchange(header.exchange), header.routing_key)
         if exactly:
@@ -233,9 +242,8 @@ class ClientIngress:
         except Refused as error:
             if isinstance(error, _RETRYABLE):
                 self._refuse_behind(key, dict.fromkeys(names, str(error)))
-            # The client sends it again, and perhaps earlier ones before it. The earlier batches
-            # must not name it as their predecessor, but must still wait for the last confirmed
-            # batch.
+            # The client will resend this batch, perhaps after some earlier ones. Those must not
+            # name this batch as their predecessor, but must still follow the last confirmed batch.
             if route in self._last:
                 earlier, confirmed = self._last_confirmed.get(route, (0, ""))
                 self._last[route] = confirmed if earlier < number else ""
@@ -244,7 +252,8 @@ class ClientIngress:
             self._last_confirmed[route] = number, batch
 
     def _refuse_behind(self, key: _Key, queues: dict[str, str]) -> None:
-        """Let no later batch of the client overtake one that it will send again."""
+        """Refuse the client's later batches to `queues`, so that none overtakes the refused batch
+        `key`."""
         for each in dropwhile(key.__ne__, self._running):
             if each[0] == key[0]:
                 self._refused.setdefault(each, {}).update(queues)
@@ -256,8 +265,9 @@ class ClientIngress:
             raise AfterRefusal(f"this batch must not overtake a refused one ({refused[name]})")
 
     async def _targets(self, client: str, header: Header) -> tuple[Queue, ...]:
-        """Return the queues that a batch goes to, those of other servers included."""
-        # Without the lock, a later batch could use this look-up and overtake those in between.
+        """Return the queues that a batch goes to, including queues declared at other servers."""
+        # Without the lock, a later batch could profit from this look-up at once, and overtake the
+        # batches that still wait for their own.
         async with self._lookup_locks.setdefault(client, asyncio.Lock()):
             with suppress(NotFound, Unroutable):
                 return self._broker.targets(header)
@@ -270,7 +280,8 @@ class ClientIngress:
 
 
 def _route_of(header: Header) -> str:
-    """Return what stands for a batch's queues while they are unknown; no queue has such a name."""
+    """Return a placeholder for a batch's queues while they are unknown. No queue has such
+    a name."""
     return f"{header.exchange}\0{header.routing_key}"
 
 

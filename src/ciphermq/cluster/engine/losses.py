@@ -1,10 +1,12 @@
 """Tells every server that RabbitMQ has lost a queue, so that senders learn of it.
 
-A server adds the id of the last loss to its store id, and has its clients reconnect. Relays then
-send again what has no receipt, as after the loss of a single broker's data.
+Each server includes the id of the last loss in its store id, and makes its clients reconnect when
+it changes. Relays then resend all messages that have no receipt, as they do when a single broker
+has lost its data.
 
-Servers poll the catalog. A notice would not get through an alarm of RabbitMQ, and the interval
-makes one loss of the queues that are repaired together.
+Servers poll the catalog for losses instead of sending notices, for two reasons. A notice would not
+get through during a RabbitMQ alarm. And polling merges the queues that are repaired together into
+one loss.
 """
 
 from __future__ import annotations
@@ -22,7 +24,8 @@ _POLL_INTERVAL: Final = 2.0
 
 
 class QueueLosses:
-    """Records this server's losses, and follows those of all servers."""
+    """Records the queue losses that this server finds, and reports the losses found by
+    any server."""
 
     def __init__(self, shared: PostgresLosses) -> None:
         self.callbacks: list[Callable[[str], None]] = []
@@ -33,13 +36,14 @@ class QueueLosses:
         self._recorded = 0
 
     def note(self, queue: str) -> None:
-        """A queue was gone, and has been declared again."""
-        # Sending again would bring back neither dead letters nor replies.
+        """Note that a queue was missing from RabbitMQ, and has been declared again."""
+        # Ignore dead-letter and reply queues, because resending would not restore their messages.
         if not (queue.startswith(DEAD_PREFIX) or reply_queue_owner(queue)):
             self._noted += 1
 
     async def record(self) -> None:
-        """Store what was noted, or leave that to the next call if the catalog fails."""
+        """Store the noted losses in the catalog. If the catalog fails, the next call
+        tries again."""
         if (noted := self._noted) > self._recorded:
             with suppress(CatalogError):
                 await self._shared.add()

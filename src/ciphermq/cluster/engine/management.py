@@ -1,4 +1,4 @@
-"""Reads from RabbitMQ's management API, about one virtual host."""
+"""Reads information about one virtual host from RabbitMQ's management API."""
 
 from __future__ import annotations
 
@@ -21,9 +21,11 @@ T = TypeVar("T")
 
 _CONNECT_TIMEOUT: Final = 5.0
 _TIMEOUT: Final = 30.0
-"""Seconds for a whole request. A busy node takes many to list thousands of queues."""
+"""Timeout of a whole request, in seconds. A busy node takes many seconds to list thousands of
+queues."""
 _MAX_ANSWER: Final = 64 * MIB
-"""Bytes of an answer: about 1 KiB for each of `max_queues`, and a bound if the URL is wrong."""
+"""The most bytes in an answer. This allows about 1 KiB for each of `max_queues` queues, and bounds
+the memory used if the URL is wrong."""
 
 
 class ManagementApi:
@@ -32,7 +34,8 @@ class ManagementApi:
     def __init__(
         self, urls: Sequence[str], vhost: str, user: str, password: str, tls: ssl.SSLContext
     ) -> None:
-        """`urls`: those of one cluster's nodes, without ``/api``. `tls` verifies them."""
+        """Prepare requests to the nodes at `urls`, given without ``/api``. `tls` verifies the
+        nodes."""
         self._urls = list(urls)
         self._vhost = vhost
         self._user = user
@@ -40,7 +43,8 @@ class ManagementApi:
         self._tls = tls
 
     async def read(self, resource: str, kind: type[T], columns: Sequence[str] = ()) -> list[T]:
-        """Return the virtual host's `resource`, such as "policies", from the first node that can.
+        """Return the virtual host's `resource`, such as "policies", from the first node that
+        answers.
 
         Raises `ClusterError` with each node's reason.
         """
@@ -54,7 +58,8 @@ class ManagementApi:
             except UNDECODABLE:
                 reasons.append(f"{url}: the answer is not a list of {resource}")
             else:
-                self._urls.sort(key=url.__ne__)  # the next request doesn't wait for a dead node
+                # Try this node first next time, instead of waiting for a dead one.
+                self._urls.sort(key=url.__ne__)
                 return found
         raise ClusterError("; ".join(reasons))
 
@@ -110,7 +115,7 @@ class ManagementApi:
 
 
 def configured_api(engine: EngineSection) -> ManagementApi | None:
-    """Return a client of ``engine.management_urls``; None if there are none.
+    """Return a client for ``engine.management_urls``, or None if no URLs are configured.
 
     Raises `ConfigError` if the password or the CA's certificate can't be read.
     """

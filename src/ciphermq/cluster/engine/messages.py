@@ -28,20 +28,25 @@ from ciphermq.server.engine.interface import PublishRequest
 
 HEADER: Final = "ciphermq"
 _MOVED: Final = "ciphermq-moved"
-"""Marks what came from another engine, and copies: a client may have had them."""
+"""The header that marks a copy, or a batch that came from another engine. A client may have
+received such a batch before."""
 _AFTER: Final = "ciphermq-after"
-"""The id of the batch that the same sender has sent to the same queues before."""
+"""The header with the id of the previous batch that the same sender sent to the same queues."""
 _TO: Final = "ciphermq-to"
-"""The queues to which a delayed batch goes when it is due."""
+"""The header with the queues to which a delayed batch goes when it is due."""
 _PERSISTENT: Final = 2
 _MAX_EXPIRATION_MS: Final = 315_360_000_000
-"""Ten years. With a longer one, RabbitMQ closes the channel that all senders share. A batch that
-lives longer expires when a server reads it."""
+"""The longest expiration that RabbitMQ accepts: ten years. For a longer one, it would close the
+channel that all senders share. A batch that lives longer gets no expiration, and its expiry is
+checked when a server reads it."""
 _ROUTES: Final = frozenset({"CC", "BCC"})
 
 
 class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The state of a batch in a queue, available without parsing it. Bitmaps are encoded."""
+    """The state of a batch in a queue, stored in a header so that the batch need not be parsed.
+
+    Sets of messages are encoded bitmaps.
+    """
 
     id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
     sender: str
@@ -50,18 +55,18 @@ class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
     routing_key: str = ""
     expires_ms: int = 0
     live: bytes = b""
-    """The messages that are still in the queue."""
+    """The bitmap of the messages that are still in the queue."""
     placed_ms: int = 0
-    """When it came into the queue; 0: when it was published."""
+    """When the batch entered its queue, or 0 if that was when it was published."""
     tries: dict[int, bytes] = {}
-    """The messages by their number of failed delivery attempts."""
+    """For each number of failed delivery attempts, the bitmap of the messages that have it."""
     losses: dict[int, bytes] = {}
-    """The messages by their number of consumer crashes."""
+    """For each number of consumer crashes, the bitmap of the messages that have it."""
     dead: DeadInfo | None = None
     due_ms: int = 0
-    """When its messages may be delivered again; 0: at once."""
+    """When the batch's messages may be delivered, or 0 for at once."""
     backs_off: bool = False
-    """Whether `due_ms` ends a back-off, and not the delay that the sender chose."""
+    """Whether `due_ms` is the end of a back-off, rather than of a delay that the sender chose."""
 
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -85,7 +90,8 @@ def published(request: PublishRequest, now: int) -> BatchState:
 def state_of(entry: QueueEntry, offset_ms: int = 0) -> BatchState:
     """Return the present state of a batch that a server has in memory.
 
-    `offset_ms`: the time of day less the steady time, in which the end of a back-off is given.
+    `offset_ms` is the time of day minus the steady clock's time. It converts the end of a back-off,
+    which is kept in steady time.
     """
     batch, history = entry.batch, entry.history
     parked = entry.queue.parked.get(entry, {})
@@ -111,7 +117,7 @@ def state_of(entry: QueueEntry, offset_ms: int = 0) -> BatchState:
 
 
 def is_unchanged(entry: QueueEntry, state: BatchState, now: int) -> bool:
-    """Whether a batch is still as it was delivered; `state`: how that was."""
+    """Return whether a batch still has the `state` with which RabbitMQ delivered it."""
     if 0 < state.due_ms <= now:
         state = msgspec.structs.replace(state, due_ms=0, backs_off=False)
     return state_of(entry) == state
@@ -126,7 +132,10 @@ def _levels(levels: Levels, entry: QueueEntry) -> dict[int, bytes]:
 
 
 def history_of(state: BatchState, *, redelivered: bool) -> DeliveryHistory | None:
-    """Return the history of a delivered batch's entry; `redelivered`: it may not be the first."""
+    """Return the delivery history for a batch's entry, or None if the batch has none.
+
+    `redelivered` says that the batch may have been delivered before.
+    """
     if not redelivered and state == _without_history(state):
         return None
     tries = _decoded(state.tries, state.messages)
@@ -148,7 +157,7 @@ def _decoded(encoded: dict[int, bytes], count: int) -> Levels:
 
 
 def stored_fields(state: BatchState, size: int) -> tuple[int, str, str, int, int, int]:
-    """Return what a `StoredBatch` consists of, after its seq."""
+    """Return the fields of a `StoredBatch` that follow its seq."""
     return (
         int(state.id, 16),
         state.sender,
@@ -169,14 +178,15 @@ def properties(
     after: str = "",
     to: Sequence[str] = (),
 ) -> Basic.Properties:
-    """Return a message's properties.
+    """Return the AMQP properties for a batch's message.
 
-    `message_id`: unique among those that are not confirmed yet.
-    `expires_in_ms`: when RabbitMQ is to take it out of its queue; None: never.
-    `copies`: further queues that it goes to.
-    `moved`: it may have been delivered, by another engine or as the message that it is a copy of.
-    `after`: the id of the batch that its sender has sent to the same queues before.
-    `to`: the queues to which it goes when it is due.
+    - `message_id` must be unique among the unconfirmed messages.
+    - `expires_in_ms` is when RabbitMQ should expire the message, or None for never.
+    - `copies` are further queues that get the message.
+    - `moved` marks a batch that may have been delivered before, by another engine or as the
+      original of this copy.
+    - `after` is the id of the sender's previous batch to the same queues.
+    - `to` are the queues to which a delayed batch goes when it is due.
     """
     headers: dict[str, Any] = {HEADER: _encode(state).decode()}
     if copies:
@@ -200,13 +210,13 @@ def properties(
 
 
 def was_delivered(message: DeliveredMessage) -> bool:
-    """Whether a message may have been delivered before."""
+    """Return whether a message may have been delivered before."""
     headers = message.header.properties.headers or {}
     return bool(message.redelivered) or _MOVED in headers
 
 
 def sent_after(message: DeliveredMessage) -> str:
-    """Return the id of the batch that its sender has sent before; empty: not known."""
+    """Return the id of the previous batch of this message's sender, or "" if it is unknown."""
     return str((message.header.properties.headers or {}).get(_AFTER, ""))
 
 
@@ -253,7 +263,8 @@ def expired_in(found: Basic.Properties) -> str:
 
 
 def read(found: Basic.Properties) -> BatchState | None:
-    """Return the state in a delivered message's properties; None if no server has published it."""
+    """Return the batch state in a message's properties, or None if no server published
+    the message."""
     text = (found.headers or {}).get(HEADER)
     if not isinstance(text, str | bytes):
         return None

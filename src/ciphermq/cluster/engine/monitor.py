@@ -22,7 +22,8 @@ POLICIES_NOT_CHECKED: Final = (
 POLICIES_UNREADABLE: Final = "RabbitMQ's policies can't be read, so a harmful one goes unnoticed"
 
 _POLICY_INTERVAL: Final = 30.0
-"""Seconds between two checks. A check is two small requests unless it finds something."""
+"""Seconds between two checks of the policies. A check takes only two small requests, unless it
+finds a harmful policy."""
 
 _log = get_logger("engine")
 
@@ -37,9 +38,12 @@ class RabbitMonitor:
         api: ManagementApi | None,
         catalog_identity: Callable[[], str],
     ) -> None:
-        """`stats` returns the engine's. `api` is None without access to the management API.
+        """Prepare the monitor.
 
-        `catalog_identity` is called once the catalog is started.
+        `stats` returns the engine's statistics. `api` is None if the management API is not
+        configured.
+
+        `catalog_identity` is only called after the catalog has started.
         """
         self._stats = stats
         self._backlog = backlog
@@ -53,7 +57,10 @@ class RabbitMonitor:
 
     @property
     def cluster_id(self) -> str:
-        """The end of the catalog's identity: servers may know RabbitMQ by different addresses."""
+        """An id that all servers of the cluster share: the end of the catalog's identity.
+
+        RabbitMQ's address can't serve, because servers may know it by different addresses.
+        """
         return self._catalog_identity()[-8:]
 
     def shared_batches(self, queue: str) -> int:
@@ -66,7 +73,7 @@ class RabbitMonitor:
         return [*map(str, self._hazards), *failure, *_engine_warnings(self._stats())]
 
     def metrics(self) -> dict[str, Values]:
-        """Return the metrics of policies; none without access, or before the first check ends."""
+        """Return the metrics about policies. There are none until the first check has finished."""
         if not self._checked:
             return {}
         return {
@@ -86,7 +93,8 @@ class RabbitMonitor:
             await asyncio.sleep(_POLICY_INTERVAL)
 
     async def _check(self, api: ManagementApi) -> None:
-        """Read the policies. After a failure the known hazards stay, so that their alerts do."""
+        """Read the policies. If that fails, the known hazards are kept, so that their alerts stay
+        on."""
         try:
             self._hazards = await read_hazards(api, self._hazards)
         except Exception as error:  # noqa: BLE001  (a watcher that died would report all as well)

@@ -1,4 +1,4 @@
-"""The names and patterns that a cluster takes: fewer than one broker does."""
+"""Checks names and patterns against a cluster's rules, which are stricter than one broker's."""
 
 from __future__ import annotations
 
@@ -10,21 +10,23 @@ from ciphermq.errors import BadRequest, ResourceLimit
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 
 RESERVED: Final = "ciphermq."
-"""Begins the names that are the servers' own."""
+"""The prefix of the names that the servers reserve for their own queues and exchanges."""
 BUILT_IN: Final = frozenset({"amq.direct", "amq.fanout", "amq.topic"})
-"""Exchanges of every virtual host. Clients may declare them, and RabbitMQ never deletes them."""
+"""The exchanges that every virtual host has. Clients may declare them, and RabbitMQ never deletes
+them."""
 
-# RabbitMQ itself takes any UTF-8. But the AMQP library doesn't, and a released server that learns
-# such a name from the catalog stops counting all queues.
+# RabbitMQ itself accepts any UTF-8 in a name, but the AMQP library doesn't. A server of an earlier
+# release that reads such a name from the catalog stops counting all queues.
 _FORBIDDEN: Final = re.compile(r"[^A-Za-z0-9 _.:@#,/+-]")
 _MAX_EXCHANGE_NAME: Final = 127
 _MAX_HASHES: Final = 4
-"""RabbitMQ tries every way to divide a key's words among a pattern's ``#``, on the channel that all
-senders share. Four of them and `_MAX_WORDS` words make some thousand ways."""
+"""The most ``#`` words in a pattern. RabbitMQ tries every way to divide a key's words among them,
+and does so on the channel that all senders share. Four of them and `_MAX_WORDS` words give a few
+thousand ways."""
 _MAX_WORDS: Final = 16
 _MAX_LISTED: Final = 120_000
-"""Bytes of queue names in a message's header. RabbitMQ closes the connection for a header above its
-``frame_max``, which is 128 KiB by default."""
+"""The most bytes of queue names in a message's header. RabbitMQ closes the connection if a header
+exceeds its ``frame_max``, which is 128 KiB by default."""
 _LIST_OVERHEAD: Final = 5
 """Bytes that AMQP adds to each name in a list."""
 
@@ -59,7 +61,8 @@ def check_pattern(binding: Binding, exchange: ExchangeSpec) -> None:
 
 
 def is_costly(exchange: ExchangeSpec | None, key: str) -> bool:
-    """Whether RabbitMQ could take long to route a key, so that the server must do it."""
+    """Return whether RabbitMQ could be slow to route `key`, so that the server must route it
+    itself."""
     is_topic = exchange is not None and exchange.type is ExchangeType.TOPIC
     return is_topic and key.count(".") >= _MAX_WORDS
 

@@ -1,11 +1,12 @@
-"""A connection to a RabbitMQ node, on which messages go past aiormq.
+"""A connection to a RabbitMQ node that bypasses aiormq for publishing and receiving messages.
 
 aiormq logs in, opens channels, declares, consumes and acknowledges. But it copies the bytes of each
-message six times, and a batch has about a MiB. So the socket is read and written here: a delivery
-goes straight to its consumer, `publish` straight to the socket, and everything else through aiormq.
+message six times, and a batch has about a MiB. So this module reads and writes the socket itself. A
+delivery goes straight to its consumer, `publish` writes straight to the socket, and everything else
+goes through aiormq.
 
-In AMQP 0.9.1, a message is a frame with a method, a frame with a header, and frames with the parts
-of the body. Frames of other channels may come between them.
+In AMQP 0.9.1, a message consists of a method frame, a header frame, and frames with the parts of
+the body. Frames of other channels may come between them.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ from ciphermq.errors import ResourceLimit
 from ciphermq.server.engine.interface import Sealed
 
 HEARTBEAT: Final = 5  # limit
-"""Seconds, the fewest that RabbitMQ recommends. When a server and a node don't reach each other any
-more, the node notices after two to three times as many, and puts the server's messages back into
-their queues. The server notices a little later. So its next consumer gets them in order."""
+"""The AMQP heartbeat interval in seconds, the shortest that RabbitMQ recommends. If a server and a
+node lose contact, the node notices after two to three intervals, and requeues the server's
+messages. The server notices a little later, so its next consumer gets these messages in order."""
 READ_TIMEOUT: Final = (HEARTBEAT + 1) * Connection.HEARTBEAT_GRACE_MULTIPLIER
 """Seconds without a byte from a node after which its connection counts as lost."""
 _ABORT_DELAY: Final = 0.05
@@ -46,7 +47,7 @@ _UNBLOCKED: Final = struct.pack(">I", pamqp.commands.Connection.Unblocked.index)
 
 
 class _PartialMessage:
-    """A message that has come in part."""
+    """A message of which only some frames have arrived."""
 
     __slots__ = ("channel", "header", "left", "method", "parts")
 
@@ -66,16 +67,16 @@ class NodeSocket(asyncio.StreamReaderProtocol):
         super().__init__(reader, loop=connection.loop)
         self._connection = connection
         self._begun = b""
-        """The beginning of a frame of which more must come."""
+        """The first bytes of a frame that is too incomplete to parse yet."""
         self._deliveries: dict[int, _PartialMessage] = {}
-        """The deliveries that have come in part, by channel."""
+        """The incomplete delivery of each channel."""
         self._left = 0
-        """Bytes that are still to come of the present frame."""
+        """The bytes of the current frame that have not arrived yet."""
         self._of: _PartialMessage | None = None
-        """The delivery that the present frame belongs to; None: the frame is for aiormq."""
+        """The delivery that the current frame belongs to, or None if the frame is for aiormq."""
 
     def data_received(self, data: bytes) -> None:
-        """Take what has come. An error here ends the connection."""
+        """Process bytes from the socket. An exception here ends the connection."""
         self._connection.heard = self._connection.loop.time()
         rest = memoryview(self._begun + data if self._begun else data)
         self._begun = b""
@@ -87,7 +88,7 @@ class NodeSocket(asyncio.StreamReaderProtocol):
             rest = rest[taken:]
 
     def _begin(self, data: memoryview) -> int:
-        """Begin a frame; return how many bytes were taken, 0 if more must come."""
+        """Start parsing a frame. Return the number of bytes consumed, or 0 if more are needed."""
         if len(data) < _HEAD.size:
             return 0
         kind, channel, size = _HEAD.unpack_from(data)
@@ -116,7 +117,7 @@ class NodeSocket(asyncio.StreamReaderProtocol):
         return self._continue_frame(data)
 
     def _continue_frame(self, data: memoryview) -> int:
-        """Take more of the present frame; return how many bytes."""
+        """Consume more of the current frame, and return the number of bytes consumed."""
         part = data[: self._left]
         self._left -= len(part)
         if self._of is None:
@@ -132,12 +133,12 @@ class NodeSocket(asyncio.StreamReaderProtocol):
         return len(part)
 
     def _finish(self, delivery: _PartialMessage) -> None:
-        """Give a message to its consumer if all of it has come."""
+        """Pass a message to its consumer if the message is complete."""
         if delivery.left:
             return
         del self._deliveries[delivery.channel]
         channel = cast("Channel | None", self._connection.channels.get(delivery.channel))
-        if channel is None or channel.is_closed:  # RabbitMQ delivers it again
+        if channel is None or channel.is_closed:  # RabbitMQ redelivers a closed channel's messages
             return
         consumer = channel.consumers.get(delivery.method.consumer_tag or "")
         if consumer is not None:
@@ -147,7 +148,7 @@ class NodeSocket(asyncio.StreamReaderProtocol):
 
 
 def _header(data: memoryview) -> ContentHeader:
-    """Return a message's header, without properties if another program's can't be read."""
+    """Decode a message's header. Drop the properties if another program wrote unreadable ones."""
     header = ContentHeader()
     try:
         header.unmarshal(bytes(data))
@@ -175,21 +176,22 @@ class _Opener(TransportFactory):
 
 
 class NodeConnection(Connection):
-    """A connection whose callers never wait for space in its buffer.
+    """An aiormq connection with direct socket access, whose write buffer never blocks callers.
 
-    When aiormq loses a connection, callers that wait for space would wait for ever. The buffer is
-    bounded by the clients' limits on unconfirmed and unacknowledged messages.
+    When aiormq loses a connection, callers that wait for buffer space would wait for ever. So the
+    buffer has no limit of its own. It is still bounded by the clients' limits on unconfirmed and
+    unacknowledged messages.
     """
 
     FRAME_BUFFER_SIZE = 0
 
     def __init__(self, url: str, *, tls: ssl.SSLContext | None, name: str) -> None:
-        """`name` is shown on RabbitMQ's management page."""
+        """Prepare the connection. `name` is shown on RabbitMQ's management page."""
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self.heard = asyncio.get_running_loop().time()
-        """When anything has come from the node."""
+        """When the last bytes arrived from the node, on the event loop's clock."""
         self.alarm: str | None = None
-        """The node's reason for reading no publishes, such as "low on memory"."""
+        """The node's reason for blocking publishes, such as "low on memory", or None."""
         super().__init__(
             url,
             transport_factory=_Opener(self, tls),
@@ -208,16 +210,20 @@ class NodeConnection(Connection):
 
     @property
     def is_connection_was_stuck(self) -> bool:
-        """Whether nothing has come for long. aiormq would not count deliveries."""
+        """Whether the node has been silent for too long.
+
+        This overrides aiormq's check, which doesn't see the deliveries that bypass it.
+        """
         return self.loop.time() - self.heard > READ_TIMEOUT
 
     async def close(self, exc: Any = asyncio.CancelledError, timeout: Any = None) -> None:  # noqa: ASYNC109
-        """Close it; whoever waits gets `exc`.
+        """Close the connection, and raise `exc` in all callers that wait on it.
 
-        aiormq gives None when the other end has closed the connection between two frames. The
-        waiters would then get a bare `Exception`. When the node has been silent for too long, it
-        gives its reader's `CancelledError`, which would end the waiters' tasks without a trace.
-        During the login, that error is the caller's own cancellation.
+        Two values from aiormq are replaced with a connection error. aiormq passes None if the peer
+        closed the connection between two frames, and the waiters would get a bare `Exception`. It
+        passes its reader's `CancelledError` if the node has been silent for too long, which would
+        silently end the waiters' tasks. During the login, a `CancelledError` is the caller's own
+        cancellation, and is kept.
         """
         if exc is None:
             exc = AMQPConnectionError("the connection was closed")
@@ -226,9 +232,10 @@ class NodeConnection(Connection):
         await super().close(exc, timeout)
 
     def abort(self) -> None:
-        """Close it without an answer from the other end.
+        """Close the connection without waiting for the peer.
 
-        This ends what aiormq reads, so that it stops writing, too. Then it closes the socket.
+        This first signals the end of input to aiormq, so that it also stops writing, and then
+        closes the socket.
         """
         if self._streams is None or self._streams[1].is_closing():
             return
@@ -244,17 +251,19 @@ class NodeConnection(Connection):
     ) -> asyncio.Future[Any]:
         """Publish a message with an id, on a channel with confirms.
 
-        Return a future that ends as `Channel.basic_publish` does: with the confirm, `PublishError`
-        if no queue gets the message, `DeliveryError` if RabbitMQ refuses it, or why the channel was
-        closed. Raises `ResourceLimit` for properties that don't fit into a frame.
+        Return a future that behaves like `Channel.basic_publish`. It resolves with the confirm. It
+        fails with `PublishError` if no queue gets the message, with `DeliveryError` if RabbitMQ
+        refuses it, or with the reason why the channel was closed. Raises `ResourceLimit` if the
+        properties don't fit into a frame.
         """
         if channel.is_closed or self._streams is None:
             raise ChannelInvalidStateError(f"{channel!r} closed")
-        # First: a message that can't be encoded must not be counted, since RabbitMQ won't count it.
+        # Encode before assigning a delivery tag. RabbitMQ never sees a message that fails to
+        # encode, so counting it would shift all later confirms.
         method = Basic.Publish(exchange=exchange, routing_key=key, mandatory=True)
         header = ContentHeader(body_size=len(body), properties=properties)
         begin, head = (pamqp.frame.marshal(each, channel.number) for each in (method, header))
-        # RabbitMQ would close the connection, which all clients share.
+        # For an oversized frame, RabbitMQ would close the connection that all clients share.
         if 0 < (most := self.connection_tune.frame_max) < len(head):
             raise ResourceLimit(
                 f"the batch's header has {len(head)} bytes; RabbitMQ takes {most} at most "
@@ -274,7 +283,7 @@ class NodeConnection(Connection):
                 del channel.message_id_delivery_tag[message_id]
 
         confirmed.add_done_callback(forget)
-        if not self._streams[1].is_closing():  # otherwise the channel's end fails `confirmed`
+        if not self._streams[1].is_closing():  # otherwise the closing channel fails `confirmed`
             self._streams[1].writelines(frames)
         return confirmed
 

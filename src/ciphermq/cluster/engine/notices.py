@@ -1,4 +1,4 @@
-"""Notices between the servers of a cluster: what has changed in the catalog that they share.
+"""Notices between the servers of a cluster, such as about changes in their shared catalog.
 
 A notice is a message to a fanout exchange, to which each connected server binds a queue of its own.
 After a reconnect, a server reads the changes that it has missed from the catalog.
@@ -29,15 +29,17 @@ from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.errors import ClusterError, Refused, Unavailable
 
 EVERYTHING: Final = ""
-"""Anything may have changed."""
+"""The notice that anything may have changed."""
 EXCHANGES: Final = "exchanges"
-"""Exchanges or bindings have changed."""
+"""The notice that exchanges or bindings have changed."""
 QUEUE: Final = "queue "
-"""Begins the notice that the queue of this name was declared or deleted."""
+"""The prefix of the notice that a queue was declared, updated or deleted. The queue's name follows.
+"""
 GROUP: Final = "group "
-"""Begins the notice that the group of this name has changed."""
+"""The prefix of the notice that a group has changed. The group's name follows."""
 RESEND: Final = "resend "
-"""Begins a client's request for its 1.x message, to whichever server holds it. The id follows."""
+"""The prefix of the notice that asks whichever server holds a 1.x message to redeliver it. The
+client's name and the message's id follow."""
 
 CHANGES: Final = "ciphermq.changes"
 """The exchange of all notices."""
@@ -58,7 +60,8 @@ class ServerNotices:
         publisher: ConfirmedPublisher,
         on_notice: Callable[[str], None],
     ) -> None:
-        """`on_notice` is called with each notice of another server, and of this one."""
+        """Prepare to listen. `on_notice` is called with every notice, including this
+        server's own."""
         self._connection = connection
         self._publisher = publisher
         self._on_notice = on_notice
@@ -66,13 +69,13 @@ class ServerNotices:
         self._sent = 0
         self._queue = ""
         self.refused = False
-        """Whether RabbitMQ refuses what this server needs to get notices."""
+        """Whether RabbitMQ refuses the declarations that this server needs to receive notices."""
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Listen, and go on listening after each lost connection.
+        """Start listening for notices, and resume listening after each lost connection.
 
-        Raises `ClusterError`. This needs all three of RabbitMQ's permissions.
+        Raises `ClusterError`. The user needs RabbitMQ's configure, write and read permissions.
         """
         try:
             channel = await self._listen()
@@ -100,11 +103,15 @@ class ServerNotices:
             channel = await self._listen_again()
             self._on_notice(EVERYTHING)
             if was_removed:
-                # A server that finds the new exchange binds its queue without noticing the gap.
+                # Another server may bind to the recreated exchange without noticing that it missed
+                # notices. So tell all servers to reload, once they have had time to bind.
                 self._start(self._send(EVERYTHING, after=2 * _CHECK_INTERVAL))
 
     async def _watch(self, channel: Channel) -> bool:
-        """Wait until notices can't arrive; return whether RabbitMQ lacks something for them."""
+        """Wait until the channel can no longer receive notices.
+
+        Return whether the cause is that the exchange or the queue was removed from RabbitMQ.
+        """
         try:
             while not (await asyncio.wait([channel.closing], timeout=_CHECK_INTERVAL))[0]:
                 await channel.queue_bind(self._queue, CHANGES)
@@ -120,7 +127,7 @@ class ServerNotices:
             try:
                 channel = await self._listen()
             except (ChannelAccessRefused, ChannelPreconditionFailed) as error:
-                if not self.refused:  # once: it can take hours
+                if not self.refused:  # log only once, because this can go on for hours
                     _log.error("this server gets no notices", reason=str(explain(_WHAT, error)))
                 self.refused = True
             except (Unavailable, *FAILURES):
@@ -138,8 +145,8 @@ class ServerNotices:
     def send(self, notice: str) -> None:
         """Notify all servers that are connected.
 
-        This waits for nothing. RabbitMQ takes no publishes during an alarm, and queues must work
-        then.
+        This doesn't wait for a confirm. RabbitMQ accepts no publishes during an alarm, and
+        operations on queues must still work then.
         """
         self._start(self._send(notice))
 

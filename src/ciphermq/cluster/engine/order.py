@@ -1,17 +1,18 @@
 """Keeps the batches of a sender in order when connections and nodes fail.
 
-`SendingOrder`: the messages of a lost channel are published again. RabbitMQ stores what one channel
-publishes to a queue in that order. So these rules are enough:
+`SendingOrder` keeps the order when a lost channel's messages are published again. RabbitMQ stores
+the messages from one channel to one queue in the order of publishing. So these rules are enough:
 
-* on each channel, a message goes after all earlier ones that are not confirmed;
-* on a new channel, the first message goes alone, until RabbitMQ has confirmed it. RabbitMQ refuses
-  messages while a queue has no leader, and the ones behind could be accepted a moment later;
-* a message to a queue with a limit goes alone, too. The queue may refuse it but accept the next.
+* On each channel, a message is sent after all earlier unconfirmed messages.
+* On a new channel, the first message is sent alone, and the others wait for its confirm. RabbitMQ
+  refuses messages while a queue has no leader, and could accept the next ones a moment later.
+* A message to a queue with a limit is also sent alone, because the queue may refuse it and accept
+  the next.
 
-`ArrivalOrder`: when a node is back after a crash, RabbitMQ believes that the node's former
-consumers are alive, until it finds out that they are gone. Until then it assigns batches to them,
-and later ones to the present consumer. So a reader that has lost its node reorders batches: each
-names its sender's previous batch, and waits for that one.
+`ArrivalOrder` keeps the order when a node returns after a crash. For a while, RabbitMQ then
+believes that the node's former consumers are alive. It assigns batches to them, and later batches
+to the current consumer. So a reader that has lost its node reorders the batches: each batch names
+its sender's previous batch, and waits until that batch has arrived.
 """
 
 from __future__ import annotations
@@ -31,15 +32,15 @@ _NOTHING: Final[Mapping[str, str]] = {}
 
 
 class SendingOrder:
-    """The unconfirmed messages of one sender, by numbers that grow."""
+    """Orders the unconfirmed messages of one sender, which are identified by increasing numbers."""
 
     def __init__(self) -> None:
         self._last = 0
         self._channel: Channel | None = None
         self._proven = False
-        """Whether the channel has confirmed any of them."""
+        """Whether the current channel has confirmed any of this sender's messages."""
         self._unconfirmed: dict[int, bool] = {}
-        """Whether each goes alone."""
+        """For each unconfirmed message, whether it must be sent alone."""
         self._unsent: dict[int, asyncio.Future[None] | None] = {}
         """The messages still to be sent on the channel, with the futures that wake their tasks."""
 
@@ -47,22 +48,25 @@ class SendingOrder:
         return len(self._unconfirmed)
 
     def add(self, *, alone: bool = False) -> int:
-        """Return the number of a new message; `alone`: it waits for the answers to all before."""
+        """Register a new message, and return its number.
+
+        With `alone`, the message is sent only after all earlier messages have been answered.
+        """
         self._last += 1
         self._unconfirmed[self._last], self._unsent[self._last] = alone, None
         return self._last
 
     async def wait_until_next(self, number: int, channel: Channel) -> bool:
-        """Return True when this message is the next one on the channel.
+        """Wait until this message is the next to be sent on `channel`, and return True.
 
-        It then counts as sent: the caller sends it without waiting for anything else before. False:
-        the channel is closed, and the message is still to be sent on another one.
+        The message then counts as sent, so the caller must send it before awaiting anything else.
+        Return False if the channel is closed, and the message must be sent on another channel.
         """
         while not channel.is_closed:
             if channel is not self._channel:
                 self._channel, self._proven = channel, False
                 self._send_again(*self._unconfirmed)
-            elif number not in self._unsent:  # its last attempt has failed
+            elif number not in self._unsent:  # the message was sent before, and that attempt failed
                 self._send_again(number, *self._unsent)
             if self._is_next(number):
                 del self._unsent[number]
@@ -102,7 +106,7 @@ class SendingOrder:
 
 
 class _Held(NamedTuple, Generic[T]):
-    """A batch, and when it came."""
+    """A held-back batch, and when it arrived."""
 
     batch: T
     batch_id: str
@@ -112,25 +116,27 @@ class _Held(NamedTuple, Generic[T]):
 
 
 class ArrivalOrder(Generic[T]):
-    """The batches that have come to one reader, by their ids."""
+    """Reorders the batches that arrive at one reader, so that each follows its predecessor."""
 
     def __init__(self, before: Mapping[str, str] = _NOTHING) -> None:
-        """`before`: the last batches that clients have had already, by id, and who sent each."""
+        """Start from `before`, which maps the ids of recently delivered batches to
+        their senders."""
         self.known = dict(before)
         """The sender of each batch that was passed on, by its id."""
         self._senders = set(before.values())
         self._held: dict[str, list[_Held[T]]] = {}
         """The held-back batches, by the id of the batch that each waits for."""
         self._older_came: dict[str, float] = {}
-        """By sender: when a batch last arrived that was older than a waiting one."""
+        """For each sender, when a batch last arrived that was older than one of its held-back
+        batches."""
         self.watched = False
-        """Whether a timer runs for what waits."""
+        """Whether a timer is running for the held-back batches."""
 
     def __len__(self) -> int:
         return sum(map(len, self._held.values()))
 
     def held(self) -> Iterator[str]:
-        """Return the ids of those that wait."""
+        """Return the ids of the held-back batches."""
         return (each.batch_id for each in self._all())
 
     def _all(self) -> Iterator[_Held[T]]:
@@ -138,18 +144,19 @@ class ArrivalOrder(Generic[T]):
 
     @property
     def since(self) -> float:
-        """Since when a batch has waited without progress.
+        """The earliest time since which a held-back batch has waited without progress.
 
-        An older batch of its sender counts as progress: RabbitMQ may have put hundreds behind it.
+        The arrival of an older batch from the same sender counts as progress, because RabbitMQ may
+        have queued hundreds of older batches behind the held one.
         """
         return min(max(each.since, self._older_came.get(each.sender, 0)) for each in self._all())
 
     def add(
         self, batch: T, batch_id: str, *, sender: str, after: str, now: float, published_ms: int = 0
     ) -> list[T]:
-        """Return the batches that may go on now that this one has come, in their order.
+        """Register an arrived batch, and return the batches that may now be delivered, in order.
 
-        `after`: the id of its sender's previous batch; empty: not known.
+        `after` is the id of the sender's previous batch, or "" if it is unknown.
         """
         this = _Held(batch, batch_id, now, sender, published_ms)
         if any(each.sender == sender and each.published_ms > published_ms for each in self._all()):
@@ -173,7 +180,9 @@ class ArrivalOrder(Generic[T]):
         return found
 
     def flush(self) -> list[T]:
-        """Return all waiting batches in order of arrival, but each after the one it waits for."""
+        """Remove and return all held-back batches in order of arrival, but each after its
+        predecessor."""
         here = set(self.held())
-        firsts = sorted(self._held, key=here.__contains__)  # first what waits for one not here
+        # Start with batches whose predecessor never came.
+        firsts = sorted(self._held, key=here.__contains__)
         return [each.batch for first in firsts for each in self._take_behind(first)]

@@ -1,7 +1,8 @@
 """Pauses and resumes a queue at all servers.
 
-The pause is one of the queue's settings in PostgreSQL. A server that has learnt of it delivers
-nothing new, and requeues the batches that it has prefetched, so that a purge reaches them.
+Being paused is one of the queue's settings in PostgreSQL. A server that has learnt of the pause
+delivers nothing new. It also requeues the batches that it has prefetched, so that a purge can
+remove them.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class QueuePausing:
         roll_call.subjects[_SUBJECT] = self._answer
 
     async def pause(self, name: str) -> None:
-        """Return when no server delivers from the queue; raise `PreconditionFailed` otherwise."""
+        """Pause a queue at all servers. Raise `PreconditionFailed` unless all of them confirm."""
         if not (await self._roll_call.ask(_SUBJECT, [])).complete:
             raise PreconditionFailed(
                 f"queue {name!r} was not paused: a server of the cluster is older than 2.0.0b3, "
@@ -66,14 +67,15 @@ class QueuePausing:
         await self._topology.learn_queue(name)
         for reader in self._readers.of(name):
             if reader.queue.spec.paused and (reader.consumers or ready_entries(reader.queue)):
-                with suppress(Refused, *FAILURES):  # a lost channel has returned everything
+                # If the channel is lost, RabbitMQ requeues everything anyway.
+                with suppress(Refused, *FAILURES):
                     await self._manager.requeue_ready(reader)
 
     async def watch(self) -> None:
-        """Read the settings of paused queues again and again, until cancelled.
+        """Regularly reread the settings of paused queues, until cancelled.
 
-        A paused queue can fill RabbitMQ's disk, and the alarm then holds up the notice of the
-        resume that would end it.
+        The notice of a resume can't be relied on. A paused queue can fill RabbitMQ's disk, and the
+        alarm then blocks the very notice that would end it.
         """
         while True:
             await asyncio.sleep(_POLL_INTERVAL)

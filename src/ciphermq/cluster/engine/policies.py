@@ -1,13 +1,14 @@
 """Finds the keys of RabbitMQ's policies that can lose, misroute or hold up messages.
 
-A policy overrides or lowers the arguments with which the servers declare a queue, and AMQP shows
-nothing of that. So the virtual host's policies and operator policies are read from the management
-API, and every key is reported that is not known to be harmless.
+A policy can override or lower the arguments with which the servers declare a queue, and AMQP
+doesn't reveal that. So this module reads the virtual host's policies and operator policies from the
+management API, and reports every key that is not known to be harmless.
 
-Patterns are never evaluated here. They are PCRE, and Python's `re` has no limit on backtracking, so
-a client could stall the server with the name of a queue. RabbitMQ says where a policy is in force.
-Any other policy is reported too, since clients choose names and the servers declare their own
-queues on demand, unless a policy of higher priority always takes its place.
+The policies' patterns are never evaluated here. They are PCRE, and Python's `re` has no limit on
+backtracking, so a client could stall the server with a queue's name. Instead, RabbitMQ reports
+where each policy is in force. A policy that is in force nowhere is reported too, because clients
+choose names and the servers declare their own queues on demand. It is left out only if a policy of
+higher priority always overrides it.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ _FEDERATES: Final = _Harm(
     PolicyEffect.MISROUTING, "messages of another broker arrive without the servers' checks"
 )
 _QUEUE_HARMS: Final = {
-    # A quorum queue takes reject-publish-dlx for drop-head.
+    # Even reject-publish-dlx is harmful, because a quorum queue treats it as drop-head.
     "overflow": _Harm(
         PolicyEffect.LOSS, "a full queue drops confirmed messages, and expired ones can be lost"
     ),
@@ -95,7 +96,7 @@ _NOT_FOR_QUORUM: Final = frozenset(
 _HARMLESS: Final = _NOT_FOR_QUORUM | {
     "consumer-disconnected-timeout",  # can only lower a queue's own value
     "dead-letter-strategy",  # a queue's own value wins
-    "delayed-retry-max",  # these two need delayed-retry-type
+    "delayed-retry-max",  # this key and the next do nothing without delayed-retry-type
     "delayed-retry-min",
     "ha-sync-batch-size",
     "max-in-memory-bytes",
@@ -109,7 +110,7 @@ _HARMLESS: Final = _NOT_FOR_QUORUM | {
 _DECLARED_DELIVERY_LIMIT: Final = 2**31 - 1
 _MATCH_ALL: Final = frozenset({"", "^", ".", ".*", ".+", "^.*", "^.+", "^.*$", "^.+$"})
 _MAX_NAMED: Final = 3
-"""Queues or exchanges that one warning names."""
+"""The most queues or exchanges that one warning names."""
 
 
 class RabbitPolicy(msgspec.Struct, frozen=True, rename="kebab"):
@@ -125,8 +126,8 @@ class RabbitPolicy(msgspec.Struct, frozen=True, rename="kebab"):
 class PolicyTarget(msgspec.Struct, frozen=True):
     """A queue or an exchange, as the management API lists it.
 
-    RabbitMQ takes a queue's policies from its statistics, which are some seconds old. Without
-    statistics it names at most the `policy`.
+    RabbitMQ takes a queue's policies from its statistics, which are some seconds old. If there are
+    no statistics yet, it fills in at most `policy`.
     """
 
     name: str
@@ -134,7 +135,8 @@ class PolicyTarget(msgspec.Struct, frozen=True):
     policy: str | None = None
     operator_policy: str | None = None
     effective_policy_definition: dict[str, Any] | list[Any] | None = None
-    """An empty one is a list in some versions."""
+    """The merged keys of both policies. Some versions of RabbitMQ give an empty list instead of an
+    empty object."""
 
 
 class PolicyHazard(NamedTuple):
@@ -173,7 +175,8 @@ async def read_hazards(
 ) -> list[PolicyHazard]:
     """Return the harmful keys of the virtual host's policies. Raises `ClusterError`.
 
-    `before`: the last result, which says where they are in force if RabbitMQ doesn't now.
+    `before` is the previous result. It supplies the places where each key is in force if RabbitMQ
+    can't list them now.
     """
     found = [
         *find_hazards("policy", await api.read("policies", RabbitPolicy)),
@@ -185,7 +188,7 @@ async def read_hazards(
     try:
         queues = await api.read("queues", PolicyTarget, columns)
         exchanges = await api.read("exchanges", PolicyTarget, columns)
-    except ClusterError:  # a listing that takes too long must not hide what was found
+    except ClusterError:  # a slow or failed listing must not hide the hazards already found
         known = {each.identity: each.in_force for each in before}
         return [each._replace(in_force=known.get(each.identity, ())) for each in found]
     # The servers use none of RabbitMQ's own exchanges that a policy can affect.
@@ -196,8 +199,11 @@ async def read_hazards(
 def _with_expired(
     hazard: PolicyHazard, before: Sequence[PolicyHazard], queues: Sequence[PolicyTarget]
 ) -> PolicyHazard:
-    """Keep ``expires`` in force for the queues that it has deleted, or its alert would end at the
-    moment of the loss. A queue that was just declared again has no statistics yet."""
+    """Keep an ``expires`` hazard in force for the queues that it has deleted.
+
+    Otherwise its alert would end at the very moment of the loss. A queue that was just declared
+    again has no statistics yet, and so shows no policy.
+    """
     if hazard.key != "expires" or hazard.in_force:
         return hazard
     described = {each.name for each in queues if each.policy or each.operator_policy}
@@ -240,7 +246,7 @@ def locate(
 
 
 def _is_corrected(target: PolicyTarget, key: str) -> bool:
-    """Whether an operator policy has replaced the key's value with a harmless one."""
+    """Return whether an operator policy has replaced the key's value with a harmless one."""
     effective = target.effective_policy_definition
     return isinstance(effective, dict) and key in effective and _is_harmless(key, effective[key])
 
@@ -251,8 +257,10 @@ def _is_for_quorum_queues(policy: RabbitPolicy) -> bool:
 
 
 def _not_overridden(policies: list[RabbitPolicy]) -> list[RabbitPolicy]:
-    """Leave out each policy whose names all match one of higher priority. RabbitMQ applies only
-    one policy, and any of those with the same priority."""
+    """Return the policies that are not completely overridden by one of higher priority.
+
+    RabbitMQ applies only one policy to a name. Among policies of equal priority, it may choose any.
+    """
     highest: dict[str, float] = {}
     for policy in sorted(policies, key=lambda each: each.priority):
         highest["" if policy.pattern in _MATCH_ALL else policy.pattern] = policy.priority
@@ -269,7 +277,7 @@ def _is_harmless(key: str, value: Any) -> bool:
             return bool(value == "reject-publish")
         case "delayed-retry-type":
             return bool(value == "disabled")
-        case "delivery-limit":  # a negative one is no limit
+        case "delivery-limit":  # a negative value means no limit
             return isinstance(value, int) and not 0 <= value < _DECLARED_DELIVERY_LIMIT
         case _:
             return key in _HARMLESS

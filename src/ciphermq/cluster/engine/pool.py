@@ -9,17 +9,18 @@ from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOption
 from ciphermq.transport.address import HostPort
 
 MAX_CHANNELS: Final = 1000
-"""Channels of readers on one connection. RabbitMQ also counts channels that are closing."""
+"""The most reader channels on one connection to RabbitMQ. This is well below RabbitMQ's limit,
+which also counts channels that are closing."""
 
 _COOL_DOWN: Final = 600.0
 """Seconds for which readers avoid a node that did not deliver."""
 
 
 class ConnectionPool:
-    """As many connections as readers of queues need.
+    """Opens as many connections as the readers' channels need.
 
-    RabbitMQ allows 2047 channels on a connection unless its `channel_max` says otherwise, and ends
-    the connection that opens one more.
+    RabbitMQ allows 2047 channels on a connection, unless its `channel_max` says otherwise. It
+    closes a connection that opens more.
     """
 
     def __init__(self, options: ClusterOptions, purpose: str) -> None:
@@ -52,11 +53,11 @@ class ConnectionPool:
         return connection
 
     def avoid(self, node: HostPort) -> None:
-        """Take connections to other nodes for a while."""
+        """Prefer other nodes than `node` for the next `_COOL_DOWN` seconds."""
         self._avoided[node] = asyncio.get_running_loop().time() + _COOL_DOWN
 
     def release(self, connection: ClusterConnection) -> None:
-        """Note that a channel is not needed any more."""
+        """Record that a reader no longer needs its channel on `connection`."""
         self._users[connection] -= 1
 
     async def close(self) -> None:

@@ -1,13 +1,14 @@
 """Finds out for certain what a quorum queue holds.
 
-RabbitMQ answers a passive declaration with the ready messages and the consumers. That is not enough
-for a destructive decision:
+RabbitMQ answers a passive declaration with the numbers of ready messages and of consumers. That
+answer is not reliable enough to delete a queue, for two reasons:
 
-- If the queue's leader doesn't answer within 250 ms, both numbers are 0. Any other answer is the
-  leader's. So a probe that gets two zeros becomes a consumer itself, and asks until it is counted.
-- Unacked messages are left out. But whoever holds one counts as a consumer: also after a ``get``,
-  after its consumer was cancelled, and on a node that has crashed. So a queue is empty only if it
-  has no ready messages and no consumers.
+- If the queue's leader doesn't answer within 250 ms, both numbers are 0. Any other answer does come
+  from the leader. So a probe that gets two zeros becomes a consumer itself, and asks again until
+  the answer includes it.
+- Unacked messages are not counted. But anyone who holds one counts as a consumer, even after a
+  ``get``, after being cancelled, or on a node that has crashed. So a queue is empty only if it has
+  no ready messages and no consumers.
 """
 
 from __future__ import annotations
@@ -26,14 +27,15 @@ _TIMEOUT: Final = 20.0
 """Seconds that a queue has to answer, which is enough for an election."""
 _POLL_INTERVAL: Final = 0.05
 _PREFETCH: Final = 2000
-"""Batches that can arrive in the milliseconds for which a probe consumes an empty queue."""
+"""The probe's prefetch: enough for all batches that can arrive in the milliseconds during which it
+consumes an empty queue."""
 
 
 class ExactCounts(NamedTuple):
     """The counts that a queue's leader has reported, excluding the probe itself."""
 
     batches: int
-    """Messages that no consumer holds."""
+    """The number of batches that no consumer holds."""
     consumers: int
     """Consumers that read the queue or hold unacked messages of it."""
 
@@ -50,7 +52,10 @@ class QueueProbe:
         self.received: list[DeliveredMessage] = []
 
     async def counts(self) -> ExactCounts:
-        """Return the counts. After two zeros, the probe receives whatever arrives in the queue.
+        """Return the queue's counts.
+
+        If RabbitMQ first answers two zeros, the probe starts consuming, and from then on receives
+        whatever arrives in the queue.
 
         Raises `Unavailable` if the queue doesn't answer, and passes on aiormq's errors.
         """
@@ -70,7 +75,10 @@ class QueueProbe:
             ) from None
 
     async def _join(self) -> None:
-        """Become a consumer. Both requests go through the queue's log, and wait for a leader."""
+        """Become a consumer of the queue, by a get or else by a subscription.
+
+        Both requests go through the queue's replicated log, so they wait for a leader.
+        """
         message = await self._channel.basic_get(self._name)
         if message.delivery_tag is not None:
             self.received.append(message)
@@ -85,14 +93,19 @@ class QueueProbe:
         self.received.append(message)
 
     async def wait_for_deletion(self) -> None:
-        """Wait for all the messages that were in the queue when it was deleted."""
+        """Wait until the deletion ends the probe's consumer, by which time all messages have
+        arrived."""
         with suppress(TimeoutError):
             async with asyncio.timeout(_TIMEOUT):
                 await self._ended.wait()
 
     async def leave(self) -> None:
-        """Stop consuming. RabbitMQ would count the probe for a moment after its channel's end."""
-        # A cancelled consumer's messages would not return if its node crashed.
+        """Cancel the probe's consumer.
+
+        If the channel were only closed, RabbitMQ would keep counting the probe for a moment.
+        """
+        # Don't cancel while holding messages. RabbitMQ would not requeue a cancelled consumer's
+        # messages if its node crashed.
         if self._consumer is not None and not self.received and not self._ended.is_set():
             with suppress(*FAILURES):
                 async with asyncio.timeout(_TIMEOUT):

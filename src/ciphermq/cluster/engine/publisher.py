@@ -26,7 +26,8 @@ _RETRY_DELAY: Final = 0.02
 _FAILOVER_TIMEOUT: Final = 2.0
 """Seconds without a confirm after which another node is tried. An election takes less."""
 _FAILOVER_RESET: Final = 60.0
-"""Seconds after a failover at which the doubled timeout is reset."""
+"""Each failover doubles the failover timeout. This many seconds after the last failover, the
+timeout is reset."""
 _POLL_INTERVAL: Final = 0.25
 _ELECTION_TIMEOUT: Final = 3.0
 """Seconds for which RabbitMQ may refuse messages because a queue has no leader."""
@@ -34,14 +35,15 @@ _ELECTION_RETRY_DELAY: Final = 0.1
 _ALARM_RETRY_DELAY: Final = 0.1
 _MAX_ACCEPTED: Final = 10_000
 _MAX_FAILURES: Final = 3
-"""Attempts of a message whose channel RabbitMQ keeps closing because of some message."""
+"""How many times a message is attempted while RabbitMQ keeps closing the channel over a failed
+precondition of some message."""
 _NO_EXCHANGE: Final = "NOT_FOUND - no exchange '{}'"
 
 _log = get_logger("engine")
 
 
 class _Unconfirmed:
-    """The unconfirmed messages of one route, and when RabbitMQ last answered one."""
+    """The number of unconfirmed messages on one route, and when RabbitMQ last answered one."""
 
     __slots__ = ("messages", "since")
 
@@ -51,31 +53,31 @@ class _Unconfirmed:
 
 
 class ConfirmedPublisher:
-    """Sends messages over one channel; each is done when RabbitMQ has confirmed it.
+    """Publishes messages over one channel, and waits for RabbitMQ's confirm of each.
 
-    A node that is cut off from most others takes messages, and never confirms them. So the
-    publisher fails over to another node when one confirms nothing for a while.
+    A node that is cut off from the majority accepts messages, but never confirms them. So the
+    publisher fails over to another node if its node confirms nothing for a while.
     """
 
     def __init__(self, connection: ClusterConnection, timeout: float) -> None:
-        """`timeout`: seconds within which a message must be confirmed."""
+        """Publish over `connection`. Each message must be confirmed within `timeout` seconds."""
         self._connection = connection
         self._timeout = timeout
         self._channel: Channel | None = None
         self._opening = asyncio.Lock()
         self._orders: dict[str, SendingOrder] = {}
         self._accepted: set[tuple[str, str]] = set()
-        """Exchanges and keys by which the channel's messages have reached their queues."""
+        """The routes (exchange and key) on which the current channel has had a confirm."""
         self._waiting: dict[tuple[str, str], _Unconfirmed] = {}
-        """The exchanges and keys by which messages are not confirmed yet."""
+        """The routes (exchange and key) that have unconfirmed messages."""
         self._failed_over_at = 0.0
         self._failover_timeout = _FAILOVER_TIMEOUT
         self._watch: asyncio.TimerHandle | None = None
         self._largest: int | None = None
-        """The largest message that RabbitMQ takes, once it has refused one."""
+        """RabbitMQ's maximum message size, or None until it has refused a message as too large."""
         self._low_water_marks: list[tuple[int, Callable[[], None]]] = []
         self.pending_bytes = 0
-        """Bytes of clients that are not confirmed yet."""
+        """The bytes of clients' batches that are not confirmed yet."""
 
     async def publish(
         self,
@@ -92,14 +94,17 @@ class ConfirmedPublisher:
     ) -> None:
         """Publish a message; return when it is durable in all queues that it is routed to.
 
-        Tasks that are created one after the other publish in this order. With a `sender`, its
-        messages keep their order also when a connection is lost and they are published again.
-        `queues`: how many it is routed to. `limited`: whether any of them can be full; None: not
-        known. `check` and `admit` are called before each attempt, and raise an error to prevent it.
-        `admit` is only for a `limited` message, which no later one overtakes meanwhile.
+        Calls publish in the order in which their tasks were created. Messages with the same
+        `sender` keep their order even if a lost connection makes them be published again.
 
-        Raises `Unroutable`, `NotFound` for an exchange that is gone, `QueueFull`, `ResourceLimit`
-        for a message that is too large, and `Unavailable`. Each says whether it is `maybe_stored`.
+        `queues` is the number of queues that the message is routed to. `limited` says whether any
+        of them can be full, or is None if that is unknown. `check` and `admit` are called before
+        each attempt, and can raise an error to prevent it. Pass `admit` only for a `limited`
+        message, because only then can no later message overtake while it is awaited.
+
+        Raises `Unroutable`, `QueueFull`, `Unavailable`, `NotFound` if the exchange is gone, or
+        `ResourceLimit` if the message is too large. The error's `maybe_stored` says whether the
+        message may have been stored anyway.
         """
         order = self._orders.setdefault(sender, SendingOrder()) if sender else SendingOrder()
         number, confirmed_on = order.add(alone=bool(limited)), None
@@ -150,12 +155,13 @@ class ConfirmedPublisher:
         check: Callable[[], None] | None,
         admit: Callable[[], Awaitable[None]] | None,
     ) -> Channel:
-        """Publish until RabbitMQ confirms; return the channel on which it has."""
+        """Publish until RabbitMQ confirms the message, and return the channel that confirmed it."""
         (exchange, key), failures, leaderless_until = way, 0, 0.0
         while True:
             self._check_size(body)
             if self._connection.blocked():
-                # A message written now waits in a buffer, and is stored even after its time-out.
+                # Don't write during an alarm. The message would wait in a buffer, and be stored
+                # even after its timeout.
                 await asyncio.sleep(_ALARM_RETRY_DELAY)
                 continue
             channel = await self._open()
@@ -175,8 +181,11 @@ class ConfirmedPublisher:
                     f"RabbitMQ has no queue for exchange {exchange!r} and routing key {key!r}"
                 ) from error
             except DeliveryError as error:
-                outcome.maybe_stored = earlier or queues > 1  # one queue's refusal is enough
-                # RabbitMQ also refuses a channel's first message to a queue without a leader.
+                # If one queue refuses, the others may still store it.
+                outcome.maybe_stored = earlier or queues > 1
+                # A refusal may mean a full queue, or a queue without a leader if this is the
+                # channel's first message on the route. So retry during an election's time, unless
+                # the route has worked before.
                 now = asyncio.get_running_loop().time()
                 leaderless_until = leaderless_until or now + _ELECTION_TIMEOUT
                 if limited is not False and (way in self._accepted or now > leaderless_until):
@@ -186,8 +195,8 @@ class ConfirmedPublisher:
                 order.refused(number, channel)
                 await asyncio.sleep(_ELECTION_RETRY_DELAY)
             except FAILURES as error:
-                # The channel is closed, which fails all its unconfirmed messages. One of them may
-                # be the reason; the others are published again.
+                # The channel was closed, which fails all its unconfirmed messages. If this message
+                # is the cause, raise. Otherwise publish it again.
                 outcome.maybe_stored = earlier
                 self._raise_if_cause(str(error), exchange)
                 self._check_size(body)
@@ -223,24 +232,27 @@ class ConfirmedPublisher:
             self._watch = asyncio.get_running_loop().call_later(_POLL_INTERVAL, self._check_node)
 
     def _check_node(self) -> None:
-        """Fail over if the node confirms nothing on some route."""
+        """Fail over to another node if any route has had no answer for too long."""
         self._watch = None
         now = asyncio.get_running_loop().time()
         if now - self._failed_over_at > _FAILOVER_RESET:
             self._failover_timeout = _FAILOVER_TIMEOUT
-        if self._connection.blocked():  # no node takes any batch then
+        if self._connection.blocked():  # during an alarm, no other node would confirm either
             self._failed_over_at = now
         since = min((silence.since for silence in self._waiting.values()), default=now)
         if now - max(since, self._failed_over_at) > self._failover_timeout:
             _log.warning("RabbitMQ does not confirm a batch: trying another node")
-            # Perhaps it is not the node's fault: the next one gets more time.
+            # The node may not be at fault, so give the next node twice as long.
             self._failed_over_at, self._failover_timeout = now, 2 * self._failover_timeout
             self._connection.leave()
         self._watch_node()
 
     def _raise_if_cause(self, reason: str, exchange: str) -> None:
-        """Raise the error if this message is why RabbitMQ closed the channel."""
-        # Only the beginning is RabbitMQ's own: the rest has names that clients have chosen.
+        """Raise a refusal if RabbitMQ's `reason` for closing the channel applies to this message.
+
+        If the reason is a size limit, only record the limit for `_check_size`.
+        """
+        # Match only the beginning of the text, because the rest has names that clients have chosen.
         if found := _TOO_LARGE.match(reason):
             self._largest = int(found[1])
         elif exchange and reason.startswith(_NO_EXCHANGE.format(exchange)):
@@ -277,7 +289,7 @@ class ConfirmedPublisher:
             asyncio.get_running_loop().call_soon(callback)
 
     def release(self, size: int) -> None:
-        """Note that so many bytes are not pending any more."""
+        """Subtract `size` from `pending_bytes`, and call the low-water callbacks that are due."""
         self.pending_bytes -= size
         pending = self.pending_bytes
         ready = [callback for bound, callback in self._low_water_marks if pending <= bound]

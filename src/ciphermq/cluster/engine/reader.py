@@ -1,13 +1,13 @@
 """Reads one queue for one client: an AMQP channel, its consumer, and their deliveries.
 
-Each client has a channel of its own, because RabbitMQ closes a channel when one of its deliveries
-waits too long (30 minutes, by default). Then only that client's messages are delivered again, see
-`deliveries.timeouts`.
+Each client has its own channel, because RabbitMQ closes a channel when one of its deliveries stays
+unacknowledged for too long (30 minutes by default). So only that client's messages are redelivered.
+See `deliveries.timeouts`.
 
-The channel's deliveries go into a `Queue` of the broker, through which the client's consumers share
-them. RabbitMQ gives no more than the consumers could take, so that other clients and other servers
-get their part. A reader without consumers requeues its batches only after `_LINGER`, since the
-client may be about to reconnect, or to fetch again.
+The channel's deliveries go into one of the broker's `Queue` objects, from which all of the client's
+consumers take them. The prefetch is no higher than these consumers can use, so that other clients
+and servers get their share. A reader without consumers waits for `_LINGER` before it requeues its
+batches, because the client may be about to reconnect or to fetch again.
 """
 
 from __future__ import annotations
@@ -33,47 +33,53 @@ from ciphermq.server.broker.queues import Queue, QueueEntry
 
 _MAX_PREFETCH: Final = 256
 _MAX_PREFETCH_BYTES: Final = 32 * MIB
-"""A client's prefetch is limited in batches, and approximately in bytes."""
+"""A reader's prefetch is limited to `_MAX_PREFETCH` batches, and to roughly this many bytes."""
 _MIN_PREFETCH: Final = 4
 _MAX_UNREADABLE: Final = 4096
-"""How many unreadable messages a reader holds in memory to get at the batches behind them."""
+"""The most messages without an installed extension that a reader holds in memory, in order to reach
+the batches behind them."""
 _LINGER: Final = 1.0
 _RETRY_DELAY: Final = 0.5
 _CLOSE_TIMEOUT: Final = 5.0
 _REQUEUE_GROUP: Final = 16
-"""How many messages are requeued at once. RabbitMQ loses the order of more than 32."""
+"""How many messages are requeued at once. RabbitMQ doesn't keep the order if more than 32 are
+requeued together."""
 _MAX_TAKEN_BACK: Final = 2 * _MAX_PREFETCH
-"""How many requeued messages a reader takes back. More are those of several consumers."""
+"""The most requeued messages that `take_requeued` fetches. If there are more, they come from
+several consumers."""
 _IDLE_TIMEOUT: Final = 20.0
 """Seconds without a delivery after which a reader checks that its node delivers."""
 _MAX_IDLE_TIMEOUT: Final = 640.0
-"""Each check that finds nothing doubles the idle timeout, up to this."""
+"""The longest idle timeout. Each check that finds an empty queue doubles the timeout, up to this
+value."""
 _DELIVERY_TIMEOUT: Final = 2.0
 """Seconds that a node has to deliver waiting batches before the reader fails over."""
 _CHANNEL_POLL_INTERVAL: Final = 0.05
 _CHANNEL_POLLS: Final = 20
-"""How many times to check that RabbitMQ has requeued the messages of the last channel."""
+"""How many times to check whether RabbitMQ has requeued the previous channel's messages."""
 _RECOVERY_PERIOD: Final = 60.0
 """Seconds after a channel is lost in which RabbitMQ may still count its consumers."""
 _REQUEUE_POLL_INTERVAL: Final = 0.005
 _REQUEUE_POLLS: Final = 20
-"""How many times to check that requeued messages are back. Another consumer may take them."""
+"""How many times to check whether requeued messages are back in the queue. The wait is bounded
+because another consumer may take them."""
 _UNKNOWN: Final = "", ""
 _TIMED_OUT: Final = re.compile(
     r"PRECONDITION_FAILED - delivery acknowledgement on channel \d+ timed"
 )
 _NO_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
-"""24 days. After its timeout, RabbitMQ 4.3 cancels a consumer as if the queue was deleted, but it
-lets a consumer choose the time. Older versions ignore this, and close the channel."""
+"""The consumer argument that sets the ack timeout to 24 days. When the timeout passes, RabbitMQ 4.3
+cancels a consumer as if its queue were deleted, but it lets the consumer choose the timeout. Older
+versions ignore this argument, and close the channel instead."""
 
 _log = get_logger("engine")
 
 
 class _KeptConsumers(dict[str, Any]):
-    """A channel's consumers, which aiormq can't remove.
+    """A channel's table of consumers, from which aiormq can't remove any.
 
-    RabbitMQ may still deliver after it has confirmed the end of a consumer. aiormq would drop these
-    messages without acknowledging them.
+    RabbitMQ may still deliver to a consumer after confirming its cancellation. If the consumer were
+    removed, aiormq would drop these messages without acknowledging them.
     """
 
     def pop(self, key: str, default: Any = None) -> Any:
@@ -81,7 +87,7 @@ class _KeptConsumers(dict[str, Any]):
 
 
 class QueueReader:
-    """One queue's deliveries to one client."""
+    """Receives one RabbitMQ queue's deliveries on behalf of one client."""
 
     def __init__(
         self,
@@ -97,15 +103,15 @@ class QueueReader:
         is_shared: Callable[[QueueReader], bool],
         prefetch: int = 0,
     ) -> None:
-        """`key`: the queue's key in the broker's state.
+        """Create a reader that fills `queue`, whose key in the broker's state is `key`.
 
-        `on_lost`: the channel is lost, and RabbitMQ delivers everything again; returns the ids of
-        the batches that no client had.
-        `on_forgotten`: the channel is lost, and RabbitMQ may not deliver these messages again.
-        `on_gone`: RabbitMQ has no queue of that name any more.
-        `on_idle`: requeues the undelivered messages; returns whether nothing is left.
-        `is_shared`: whether other clients consume the queue, too.
-        `prefetch`: how many batches are wanted even without consumers.
+        - `on_lost` is called when the channel is lost, so that RabbitMQ redelivers everything. It
+          returns the ids of the batches that no client had.
+        - `on_forgotten` gets the messages of a lost channel that RabbitMQ may never redeliver.
+        - `on_gone` is called when the queue no longer exists in RabbitMQ.
+        - `on_idle` requeues the undelivered messages, and returns whether nothing is left.
+        - `is_shared` returns whether other clients also consume the queue.
+        - `prefetch` is how many batches to take even without consumers.
         """
         self.queue = queue
         self.key = key
@@ -124,24 +130,26 @@ class QueueReader:
         self._busy = asyncio.Lock()
         self._consumers: list[str] = []
         self._has_consumed = self._was_lost = False
-        """Whether the last channel had a consumer, and whether RabbitMQ closed it."""
+        """Whether the last channel had a consumer, and whether that channel was lost."""
         self._others = 0
-        """Consumers that RabbitMQ is known to count beside this reader's."""
+        """How many consumers RabbitMQ is known to count apart from this reader's."""
         self._prefetch = 0
-        """How many batches all of them may have."""
+        """The total prefetch of this reader's RabbitMQ consumers, in batches."""
         self._stopped = False
         self._least = prefetch
         self._unacked: dict[int, tuple[str, str]] = {}
-        """The id and the sender of each delivery's batch."""
+        """For each unacknowledged delivery tag, the batch's id and sender."""
         self._unsettled: dict[int, DeliveredMessage] = {}
-        """The consumers' deliveries, until they are settled or RabbitMQ has read their requeue."""
+        """The messages that were delivered to consumers, by tag. Each stays here until it is
+        settled, or RabbitMQ has read its requeue."""
         self._acked = AckedBatches(2 * _MAX_PREFETCH)
         self._before: dict[str, str] = {}
-        """The last batches that reached clients through a lost channel, and who sent each."""
+        """The ids of the last batches that clients got through the lost channel, each with its
+        sender."""
         self._acks: set[int] = set()
         self._taken = self._taken_before = self._latest = 0
-        """How many deliveries have come, how many of them before this channel, and the highest
-        number of one on it."""
+        """The number of deliveries so far, the number before the current channel, and the highest
+        delivery tag on the current channel."""
         self._tasks: set[asyncio.Task[Any]] = set()
         self._adjusting = self._leaving = False
         self._largest = 1
@@ -151,22 +159,28 @@ class QueueReader:
         self._overdue = False
         """Whether the queue has ready messages that the node should have delivered."""
         self._distrusts = False
-        """Whether the node has held some of them back, so that nothing more is taken from it."""
+        """Whether the node has sent a redelivery while it was overdue. Its replica may be damaged,
+        so further deliveries are ignored."""
         self.closed = False
         self.order: ArrivalOrder[tuple[DeliveredMessage, BatchState]] | None = None
-        """Holds back what comes too early; None while that can't happen."""
+        """Holds back batches that arrive before their predecessors, or None while reordering is not
+        needed."""
         self.timed_out = False
         """Whether RabbitMQ's `consumer_timeout` is why the last channel was lost."""
         self.parked = 0
-        """Deliveries of batches that another reader retains after such a timeout."""
+        """The number of deliveries that wait because another reader retains their batches after a
+        `consumer_timeout`."""
         self.unreadable = 0
-        """Deliveries that stay unacknowledged because their extension is not installed."""
+        """The number of deliveries that stay unacknowledged because their extension is not
+        installed."""
         self.checking: asyncio.Event | None = None
-        """The end of the check whether new deliveries must be parked; None if none runs."""
+        """An event that is set when the running check of whether to park new deliveries ends, or
+        None if no check is running."""
         self.requeuing = asyncio.Lock()
-        """Held while its batches are requeued: two requeues at once would mix their order."""
+        """Held while the reader's batches are requeued, because two concurrent requeues would mix
+        up their order."""
         self.started_ms: dict[int, int] = {}
-        """When the client's consumers began, by their numbers; see `takeover`."""
+        """When each of the client's consumers started, by consumer number. See `takeover`."""
 
     @property
     def consumers(self) -> int:
@@ -213,8 +227,9 @@ class QueueReader:
     async def _wait_for_return(self, channel: Channel) -> None:
         """Wait until RabbitMQ has requeued the messages of the reader's last channel.
 
-        A consumer that begins earlier would get newer messages first. This does not wait for long:
-        RabbitMQ counts other clients' consumers, too, and those of a node that is down.
+        A consumer that started earlier would get newer messages first. The wait is short, because
+        the count that it watches also includes other clients' consumers, and consumers on a node
+        that is down.
         """
         polls = 0
         while self._has_consumed and polls < _CHANNEL_POLLS:
@@ -232,27 +247,30 @@ class QueueReader:
         self._others = 0
 
     def _cancelled(self, channel: Channel) -> None:
-        """Drop a channel whose consumer RabbitMQ has ended: the queue is deleted."""
+        """Drop a channel whose consumer RabbitMQ has cancelled, which means that the queue was
+        deleted."""
         if channel is self._channel:
             self._unsettled.clear()
             self._lost(channel)
 
     def _lost(self, channel: Channel) -> None:
-        """Forget what the channel has delivered; open another one if there are consumers."""
+        """Forget a lost channel's deliveries, and open a new channel if there are consumers."""
         if channel is not self._channel:
             return
-        # Its node may be back after minutes, and RabbitMQ then believes that consumer to be alive.
+        # The channel's node may come back after minutes, and RabbitMQ then believes that the old
+        # consumer is alive. So the next channel must reorder its batches.
         self._was_lost = self._has_consumed or self.order is not None
         if (
             self._consumers and not self.is_recovering()
-        ):  # otherwise the other one may be a former one
+        ):  # while recovering, the other consumer may be our former one
             self._was_alone = not self._is_shared(self)
         before = self._acked.senders() | dict(self._unacked.values())
         unread: set[str] = set()
         if self.order is not None:
             before |= self.order.known
             unread.update(self.order.held())
-        # A queue requeues the messages of a lost node's consumers, unless those were cancelled.
+        # RabbitMQ requeues the messages of a lost node's consumers, but not if those consumers had
+        # been cancelled. Collect the messages that it may forget.
         forgotten = [
             message
             for _, message in sorted(self._unsettled.items())
@@ -281,11 +299,12 @@ class QueueReader:
         self._lost(channel)
 
     def is_recovering(self) -> bool:
-        """Whether the reader has just lost a channel, before which it had the queue for itself."""
+        """Return whether the reader recently lost a channel while it was the queue's
+        only consumer."""
         return asyncio.get_running_loop().time() < self._recovering_until
 
     async def has_former_consumer(self) -> bool:
-        """Whether RabbitMQ still seems to give batches to a consumer of a lost channel."""
+        """Return whether RabbitMQ still seems to count a consumer of this reader's lost channel."""
         async with self._busy:
             if self._channel is None or not self.is_recovering():
                 return False
@@ -310,21 +329,23 @@ class QueueReader:
             except NotFound:
                 return
             except (Refused, *FAILURES) as error:
-                if not logged:  # once: it can take hours
+                if not logged:  # log only once, because this can go on for hours
                     _log.warning("a queue can't be read now", queue=self.name, reason=str(error))
                 logged = self._adjusting = True
                 await asyncio.sleep(_RETRY_DELAY)
 
     def _wanted(self) -> int:
-        """Return how many batches the consumers could have, if each had one message."""
+        """Return the prefetch that the consumers could use, assuming one message in each batch."""
         if self._stopped or self.queue.spec.paused:
             return 0
         consumers, most = self.queue.consumers, _MAX_PREFETCH
-        # A client may grant credit before it acknowledges, as one with an Inbox does.
+        # A client may grant new credit before it acknowledges, as a client with an Inbox does. So
+        # count its held batches on top of its credit.
         credit = sum(max(each.most_credit, each.credit + len(each.held)) for each in consumers)
         waiting = len(self.queue.parked) + (0 if self.order is None else len(self.order))
         if consumers.only_foreign:
-            # Redeliveries cost these consumers no credit, and they can't take sealed messages.
+            # These are 1.x consumers. Redeliveries cost them no credit, and they can't take sealed
+            # messages, which therefore count as waiting.
             credit = sum(consumer.credit + len(consumer.held) for consumer in consumers)
             waiting += self.queue.messages - self.queue.foreign_messages
             credit, most = 1 << credit.bit_length(), 4 * V1_WINDOW
@@ -336,17 +357,20 @@ class QueueReader:
         return wanted and wanted + self.parked + min(self.unreadable, _MAX_UNREADABLE)
 
     def _is_right(self, wanted: int) -> bool:
-        """Whether RabbitMQ delivers enough, or nothing if nothing is wanted."""
+        """Return whether the prefetch needs no change: it is high enough, or off if `wanted`
+        is 0."""
         if not wanted:
             return not self._consumers
         has_capacity = len(self._unacked) < self._prefetch
         return bool(self._consumers) and (has_capacity or wanted <= self._prefetch)
 
     async def _set_prefetch(self, wanted: int) -> None:
-        """Let RabbitMQ deliver so many batches before any is acknowledged, or nothing more.
+        """Let RabbitMQ deliver at least `wanted` unacknowledged batches, or stop it if `wanted` is
+        0.
 
-        A further consumer raises the prefetch. None is cancelled to lower it: RabbitMQ would
-        deliver again what is on its way to it, behind newer batches.
+        The prefetch is raised by starting another RabbitMQ consumer. It is never lowered by
+        cancelling one, because RabbitMQ would redeliver the batches in transit to that consumer
+        behind newer batches.
         """
         if self._is_right(wanted):
             return
@@ -356,10 +380,13 @@ class QueueReader:
             while self._consumers:
                 await channel.basic_cancel(self._consumers.pop())
             return
-        more = max(wanted - self._prefetch, self._prefetch)  # at least twice as many: few consumers
-        # RabbitMQ applies the number to consumers that start after it.
+        # At least double it, to need few consumers.
+        more = max(wanted - self._prefetch, self._prefetch)
+        # RabbitMQ applies this prefetch only to consumers that start afterwards.
         await channel.basic_qos(prefetch_count=more)
-        self._has_consumed = True  # even if this fails: a queue without a leader does it later
+        # Set this even if the call below fails: a queue without a leader may still start the
+        # consumer later.
+        self._has_consumed = True
         started = await channel.basic_consume(self.name, self._deliver, arguments=dict(_NO_TIMEOUT))
         self._consumers.append(str(started.consumer_tag))
         self._prefetch += more
@@ -382,11 +409,12 @@ class QueueReader:
             _log.exception("a message from RabbitMQ can't be handled", queue=self.name)
 
     def _take(self, message: DeliveredMessage) -> None:
-        if self.closed:  # RabbitMQ delivers it again
+        if self.closed:  # RabbitMQ redelivers a closed reader's messages
             return
         if message.channel is self._channel and message.delivery_tag is not None:
-            # A replica that a full disk has damaged can deliver old batches under the numbers of
-            # new ones. Their acks would remove the new ones from the queue.
+            # A replica that was damaged by a full disk can deliver old batches under the numbers of
+            # new ones, and acking them would remove the new batches from the queue. So ignore a
+            # node that sends a redelivery while it is overdue.
             self._distrusts |= self._overdue and bool(message.redelivered)
             if self._distrusts:
                 return
@@ -404,12 +432,12 @@ class QueueReader:
             self._on_message(self, message)
 
     def identify(self, message: DeliveredMessage, batch: str, sender: str) -> None:
-        """Note which batch a delivery is."""
+        """Record the batch id and the sender of a delivery."""
         if self.has(message):
             self._unacked[message.delivery_tag or 0] = batch, sender
 
     async def get(self) -> bool:
-        """Ask for one more batch; return whether any has come."""
+        """Ask RabbitMQ for one more batch, and return whether any batch has arrived meanwhile."""
         before = self._taken
         self._used = asyncio.get_running_loop().time()
         async with self._busy:
@@ -419,7 +447,8 @@ class QueueReader:
                 if message.delivery_tag is not None:
                     self._take(message)
                 elif self._consumers:
-                    # Deliveries that are on their way come before the next answer.
+                    # Make another round trip. Deliveries that are in transit arrive before its
+                    # answer.
                     await channel.basic_qos(prefetch_count=self._prefetch)
             except FAILURES as error:
                 raise Unavailable(f"queue {self.name!r} can't be read: {error}") from error
@@ -431,10 +460,11 @@ class QueueReader:
         return self._taken > before
 
     async def take_requeued(self) -> None:
-        """Take the messages that RabbitMQ has requeued and not delivered again.
+        """Fetch the messages that RabbitMQ has requeued and not yet redelivered.
 
-        RabbitMQ puts a requeued message behind those, even if it is older. They are the rest of an
-        earlier requeue, and what was on its way to a consumer when that was cancelled.
+        RabbitMQ puts a newly requeued message behind such messages, even if it is older. So they
+        must be fetched and requeued together, to keep the order. They are left over from an earlier
+        requeue, or were in transit to a consumer when it was cancelled.
         """
         channel, size = self._channel, 0
         if channel is None:
@@ -458,14 +488,17 @@ class QueueReader:
     # --- for `SilentNodes` --------------------------------------------------------------------
 
     def is_silent(self) -> bool:
-        """Whether nothing has come for so long that the node may not deliver."""
+        """Return whether nothing has arrived for so long that the node may have
+        stopped delivering."""
         idle = asyncio.get_running_loop().time() - self._heard
         return bool(self._consumers) and not self._unacked and idle > self._idle_timeout
 
     async def delivers(self) -> bool:
-        """Return whether the node of a silent reader delivers; consume anew if it does.
+        """Check a silent reader's node by consuming on a new channel, and return whether it seems
+        to work.
 
-        If it doesn't, the reader has no channel after this, and `read_by` gives it another node.
+        If it doesn't, the reader is left without a channel, and the caller must give it another
+        node with `read_by`.
         """
         async with self._busy:
             before = self._channel
@@ -478,12 +511,13 @@ class QueueReader:
             self._channel, self._consumers, self._prefetch = None, [], 0
             await close_channel(before)
             channel = await self._open()
-            waits = await self._waiting(channel) > 0  # the queue's leader says so
+            waits = await self._waiting(channel) > 0  # this count comes from the queue's leader
             if self._distrusts or (waits and self._overdue):
                 self._channel = None
                 await close_channel(channel)
                 return False
-            # They may have come just now.
+            # Waiting messages may have only just arrived. So give the node `_DELIVERY_TIMEOUT` to
+            # deliver them before blaming it.
             self._overdue = waits
             self._idle_timeout = (
                 _DELIVERY_TIMEOUT if waits else min(2 * self._idle_timeout, _MAX_IDLE_TIMEOUT)
@@ -492,7 +526,7 @@ class QueueReader:
             return True
 
     def read_by(self, connection: ClusterConnection) -> None:
-        """Go on with another connection; the reader has no channel."""
+        """Switch to another connection. The reader must have no channel."""
         self.connection, self._idle_timeout, self._overdue = connection, _IDLE_TIMEOUT, False
         self._distrusts = False
         self.adjust()
@@ -500,7 +534,7 @@ class QueueReader:
     # --- acknowledging ------------------------------------------------------------------------
 
     # Each channel numbers its deliveries from 1. So code that has awaited anything since a delivery
-    # must check its channel, too: the same number may be another message by now.
+    # must check that the channel is still the same, or the tag may now mean another message.
 
     @property
     def channel(self) -> Channel | None:
@@ -512,7 +546,7 @@ class QueueReader:
         return (self._taken_before, next(iter(self._unacked))) if self._unacked else None
 
     def has(self, message: DeliveredMessage) -> bool:
-        """Whether a message is still to be acknowledged; if its channel is lost, it comes again."""
+        """Return whether a message is an unacknowledged delivery on the current channel."""
         return message.channel is self._channel and message.delivery_tag in self._unacked
 
     def ack_message(self, message: DeliveredMessage) -> None:
@@ -521,7 +555,7 @@ class QueueReader:
             self.ack(message.delivery_tag)
 
     def ack(self, tag: int) -> None:
-        """Acknowledge a delivery, together with others of this moment."""
+        """Acknowledge a delivery. All acks of one loop iteration are sent together."""
         if tag in self._unacked:
             self._unsettled.pop(tag, None)
             self._acked.add(*self._unacked[tag])
@@ -534,7 +568,8 @@ class QueueReader:
         if channel is None:
             return
         together = 0
-        # Not while one is missing: the answer to a `get` can come later than what is behind it.
+        # Ack several tags at once only if no delivery is missing. The answer to a `get` can arrive
+        # after deliveries with higher tags, and a multiple ack would cover it unseen.
         if self._taken - self._taken_before == self._latest:
             for tag in sorted(self._unacked):
                 if tag not in acks:
@@ -552,7 +587,7 @@ class QueueReader:
             await self._failed(channel)
 
     async def requeue(self, tags: list[int], channel: Channel | None) -> None:
-        """Requeue deliveries of a channel, in this order, unless it is lost."""
+        """Requeue the deliveries `tags` in this order, unless their `channel` has been lost."""
         if channel is None:
             return
         left = tags
@@ -563,7 +598,8 @@ class QueueReader:
                 if channel is not self._channel:
                     return
                 for tag in some:
-                    # Not earlier: a tag removed before its requeue would be acked with later ones.
+                    # Remove a tag only as it is requeued. If it were removed earlier, a multiple
+                    # ack of later tags would cover it.
                     if self._unacked.pop(tag, None) is not None:
                         await channel.basic_nack(tag, requeue=True, wait=False)
                 polls = 0
@@ -586,14 +622,15 @@ class QueueReader:
         return (await channel.queue_declare(self.name, passive=True)).message_count or 0
 
     async def flush(self) -> None:
-        """Wait until RabbitMQ has read all that was acknowledged or returned."""
+        """Wait until RabbitMQ has read all acks and requeues that were sent."""
         await self._send_acks()
         async with self._busy:
             channel = self._channel
             if channel is None:
                 return
             try:
-                # The answer to anything later means that it has.
+                # RabbitMQ handles a channel's frames in order, so the answer to any later request
+                # proves that.
                 await channel.basic_qos(prefetch_count=self._prefetch)
             except FAILURES:
                 await self._failed(channel)
@@ -602,8 +639,11 @@ class QueueReader:
 
     @property
     def is_used(self) -> bool:
-        """Whether a consumer takes its messages. A receiver whose handlers can't work has a
-        consumer that was never given credit, and its messages must go to other receivers."""
+        """Whether any of the client's consumers has ever had credit.
+
+        A receiver whose handlers can't run has a consumer without credit. That doesn't count,
+        because the messages must then go to other receivers.
+        """
         return any(each.most_credit for each in self.queue.consumers)
 
     def leave_soon(self) -> None:
@@ -629,9 +669,10 @@ class QueueReader:
         self._leaving = False
 
     async def close(self) -> None:
-        """Close the channel; RabbitMQ delivers again what is not acknowledged."""
+        """Close the channel. RabbitMQ then redelivers all unacknowledged messages."""
         self.closed = True
-        # An interrupted call would leave the channel in an unknown state.
+        # Wait for a running call to finish, because interrupting it would leave the channel in an
+        # unknown state.
         with suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_TIMEOUT), self._busy:
                 await self._send_acks()
@@ -641,21 +682,26 @@ class QueueReader:
         self.abandon()
 
     def abandon(self) -> None:
-        """Do nothing more. The channel ends with its connection."""
+        """Stop all of the reader's tasks, and leave the channel to be closed with
+        its connection."""
         self.closed = True
         for task in self._tasks - {asyncio.current_task()}:
             task.cancel()
 
 
 def _refusal(channel: Channel) -> ChannelClosed | None:
-    """Return why RabbitMQ has closed the channel and not its connection; its node is there then."""
+    """Return the error with which RabbitMQ closed only this channel, or None.
+
+    Such an error shows that the node is still up.
+    """
     closing = channel.closing
     error = closing.exception() if closing.done() and not closing.cancelled() else None
     return error if isinstance(error, ChannelClosed) else None
 
 
 class QueueReaders:
-    """All readers, found by key, by the queue's name, and by the broker's queue."""
+    """All of a server's readers, indexed by key, by queue name, and by the broker's
+    `Queue` object."""
 
     def __init__(self) -> None:
         self._by_key: dict[str, QueueReader] = {}
@@ -689,11 +735,11 @@ class QueueReaders:
         return list(self._by_name.get(name, ()))
 
     def reading_into(self, queue: Queue) -> QueueReader | None:
-        """Return the reader that fills this queue of the broker's."""
+        """Return the reader that fills the broker's `queue`, or None."""
         return self._by_queue.get(queue)
 
 
 def ready_entries(queue: Queue) -> list[QueueEntry]:
-    """Return the entries that have no message with a consumer, in order."""
+    """Return, in order, the entries of which no consumer holds any message."""
     found = [entry for entry in queue.entries() if not queue.unacked_in(entry)]
     return sorted(found, key=lambda entry: entry.pos)

@@ -31,13 +31,14 @@ OWN_READERS: Final = (EXPIRED, DUE)
 """The queues that servers themselves consume."""
 _OWN_PREFETCH: Final = 32
 _REPAIR_RETRY_DELAY: Final = 5.0
-"""Seconds between two attempts to declare a queue of the servers that RabbitMQ refuses."""
+"""Seconds between two attempts to redeclare one of the servers' own queues while RabbitMQ refuses
+it."""
 _STALE_AFTER: Final = 600.0
 """Seconds after which a batch that no client holds is requeued."""
 
 
 class ReaderManager:
-    """The life cycle of a server's readers."""
+    """Opens, requeues and closes a server's readers."""
 
     def __init__(
         self,
@@ -100,7 +101,8 @@ class ReaderManager:
                     raise Unavailable(f"queue {name!r} can't be read yet; try again") from error
                 repaired = await self._repair.queue(name)
             except Unavailable:
-                if not reader.closed:  # otherwise it has just left, and a new one can be made
+                # A reader that has just closed is replaced in the next iteration.
+                if not reader.closed:
                     raise
             else:
                 return reader
@@ -129,7 +131,8 @@ class ReaderManager:
         self._tasks.start(self._read_again(name))
 
     async def _read_again(self, name: str) -> None:
-        """Let the readers of a queue that RabbitMQ lacks go on with a new one, or end them."""
+        """Redeclare a queue that is missing from RabbitMQ and resume its readers, or else
+        end them."""
         while True:
             try:
                 await self._tasks.until_done(partial(self._repair.queue, name))
@@ -139,7 +142,7 @@ class ReaderManager:
                     self.end(name, f"queue {name!r} is gone from RabbitMQ: {error}")
                     return
                 await asyncio.sleep(_REPAIR_RETRY_DELAY)
-        for reader in self._readers.of(name):  # none if a client has deleted the queue
+        for reader in self._readers.of(name):  # there are none if a client has deleted the queue
             reader.adjust()
 
     # --- who consumes -------------------------------------------------------------------------
@@ -149,7 +152,7 @@ class ReaderManager:
         return sum(reader.consumers for reader in self._readers.of(name))
 
     def is_shared(self, reader: QueueReader) -> bool:
-        """Whether other clients consume the queue, too."""
+        """Return whether other clients also consume the reader's queue."""
         others = self._declarations.recent_counts(reader.name)[1]
         here = self._readers.of(reader.name)
         return others > 0 or any(len(each.queue.consumers) for each in here if each is not reader)
@@ -165,7 +168,8 @@ class ReaderManager:
     async def requeue_and_close(self, reader: QueueReader) -> bool:
         """Requeue a reader's undelivered messages; close it and return True if none is left."""
         await self.requeue_ready(reader)
-        # A settled batch's ack may still wait for PostgreSQL, or for its dead letter's confirm.
+        # Keep the reader open while a settled batch's ack still waits for PostgreSQL, or for the
+        # confirm of its dead letters.
         settling = reader.oldest() is not None and not (reader.parked or reader.unreadable)
         if reader.queue.messages or len(reader.queue.consumers) or settling:
             return False
@@ -188,14 +192,16 @@ class ReaderManager:
             for reader in self._readers:
                 since = self._clock() - int(_STALE_AFTER * 1000)
                 if reader.key not in OWN_READERS and self._returns.has_waited(reader, since):
-                    with suppress(Refused, *FAILURES):  # a lost channel has returned everything
+                    # If the channel is lost, RabbitMQ requeues everything anyway.
+                    with suppress(Refused, *FAILURES):
                         await self.requeue_ready(reader)
 
     async def _requeue_all(self, reader: QueueReader) -> None:
         """Requeue everything that a reader holds, and abandon it."""
         for held in list(reader.queue.held.values()):
             self._broker.return_undelivered(held, self._clock())
-        with suppress(Refused, *FAILURES):  # a lost channel has returned everything
+        # If the channel is lost, RabbitMQ requeues everything anyway.
+        with suppress(Refused, *FAILURES):
             await reader.stop()
         if reader.key not in OWN_READERS:
             await self._returns.requeue_ready(reader)

@@ -1,11 +1,13 @@
 """Redeclares queues, exchanges and bindings that are in the catalog but missing in RabbitMQ.
 
-An operator, an ``expires`` policy or a rebuilt cluster can remove anything there. A server notices
-a missing queue when it uses it, and when it counts all queues. AMQP can't list bindings, so all of
-them are added again from time to time, which changes nothing if they exist.
+An operator, an ``expires`` policy or a rebuilt cluster can remove anything from RabbitMQ. A server
+notices a missing queue when it uses the queue, and when it counts all queues. AMQP can't list
+bindings, so all bindings are added again from time to time, which has no effect on the existing
+ones.
 
-A repair only creates. It holds the lock of the catalog's row meanwhile, so that it can't bring back
-what another server is deleting, and only one server reports each loss: see `topology_locks`.
+A repair only ever creates. It holds the lock on the catalog's row while it does, so that it can't
+bring back something that another server is deleting, and so that only one server reports each loss.
+See `topology_locks`.
 """
 
 from __future__ import annotations
@@ -29,11 +31,13 @@ from ciphermq.server.broker import Broker
 T = TypeVar("T")
 
 _CHECK_INTERVAL: Final = 30.0
-"""Seconds between two checks of all exchanges and bindings, at least."""
+"""The minimum seconds between two checks of all exchanges and bindings."""
 _INTERVAL_FACTOR: Final = 20
-"""The interval is also at least this multiple of the time that a check takes."""
+"""The interval between two checks is also at least this many times as long as the last check took.
+"""
 _BINDINGS_PER_LOCK: Final = 100
-"""Bindings that are added under one lock. A client that removes one of them waits for all."""
+"""The most bindings that are added under one lock. A client that removes one of them has to wait
+for all of them."""
 
 _log = get_logger("engine")
 
@@ -41,7 +45,7 @@ _log = get_logger("engine")
 class TopologyRepair:
     """Keeps RabbitMQ's queues, exchanges and bindings complete.
 
-    The methods raise `Unavailable`, or why RabbitMQ refuses a declaration.
+    The methods raise `Unavailable`, or the error with which RabbitMQ refuses a declaration.
     """
 
     def __init__(
@@ -53,7 +57,7 @@ class TopologyRepair:
         tasks: EngineTasks,
         on_loss: Callable[[str], None],
     ) -> None:
-        """`on_loss` is called with the name of a queue that was declared again."""
+        """Connect to the engine's other parts. `on_loss` gets the name of each redeclared queue."""
         self._on_loss = on_loss
         self._broker = broker
         self._topology = topology
@@ -67,7 +71,7 @@ class TopologyRepair:
         self._failures: set[str] = set()
         """The repairs that failed since the last full check. Each is logged once."""
         self._earlier_failures: set[str] = set()
-        """The failures of the round before, which may not have been tried again yet."""
+        """The repairs that failed in the previous round, and may not have been retried yet."""
         self.own: dict[str, QueueSpec] = {}
         """The servers' own queues that this server has declared. They are not in the catalog."""
         self.queues_recreated = 0
@@ -78,7 +82,8 @@ class TopologyRepair:
         return len(self._failures | self._earlier_failures)
 
     async def _once(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Return the result of `work`, which callers with the same key share."""
+        """Run `work` and return its result. Concurrent callers with the same `key` share
+        one run."""
         task = self._running.get(key)
         if task is None or task.done():
             task = self._running[key] = self._tasks.start(work())
@@ -93,7 +98,7 @@ class TopologyRepair:
         if self._running.get(key) is task:
             del self._running[key]
         if not task.cancelled():
-            task.exception()  # retrieved, since all callers may have left
+            task.exception()  # mark the exception as retrieved, in case no caller still waits
 
     # --- queues -------------------------------------------------------------------------------
 
@@ -106,7 +111,7 @@ class TopologyRepair:
     async def queue(self, name: str, *, rebind: bool = False) -> bool:
         """Declare a queue again if it is missing; return False if a client has deleted it.
 
-        `rebind`: add its bindings again even if it is there.
+        With `rebind`, the queue's bindings are added again even if the queue exists.
         """
         return await self._once(("queue", name, rebind), partial(self._queue, name, rebind=rebind))
 
@@ -136,7 +141,7 @@ class TopologyRepair:
     # --- exchanges and bindings ---------------------------------------------------------------
 
     async def route(self, exchange: str, queues: Sequence[str]) -> None:
-        """Repair the route to these queues, which RabbitMQ has not found for a batch."""
+        """Repair the route from `exchange` to `queues`, after RabbitMQ failed to route a batch."""
         await self._once(("route", exchange, *queues), partial(self._route, exchange, set(queues)))
 
     async def _route(self, exchange: str, queues: set[str]) -> None:
@@ -179,7 +184,7 @@ class TopologyRepair:
             await self._declarations.bind(*bindings)
             return
         for binding in bindings:
-            with suppress(NotFound):  # the repair of its queue or its exchange adds it
+            with suppress(NotFound):  # repairing the missing queue or exchange adds the binding
                 await self._declarations.bind(binding)
 
     # --- in the background --------------------------------------------------------------------
@@ -190,7 +195,8 @@ class TopologyRepair:
         self._wake.set()
 
     def check_soon(self) -> None:
-        """Check all exchanges and bindings soon: RabbitMQ may be another cluster by now."""
+        """Check all exchanges and bindings soon. After a reconnect, the cluster may have been
+        rebuilt."""
         self._check_at = 0.0
         self._wake.set()
 
@@ -201,7 +207,7 @@ class TopologyRepair:
             self._wake.clear()
             if missing := self._missing:
                 self._missing = set()
-                with suppress(Refused):  # the next count notes them again
+                with suppress(Refused):  # the next count finds these queues missing again
                     await self._queues(missing)
             if (began := loop.time()) >= self._check_at:
                 self._check_at = began + _CHECK_INTERVAL
@@ -217,7 +223,8 @@ class TopologyRepair:
 
     async def _queues(self, names: set[str]) -> None:
         if not names <= self.own.keys():
-            # Operators are advised to remove the leftovers of a move back.
+            # Don't recreate the queues left by a move back to a journal. Operators are advised to
+            # remove them.
             names -= await available(self._shared.leftovers())
         await self._each((f"queue {name!r}", partial(self.queue, name)) for name in names)
 
@@ -237,11 +244,13 @@ class TopologyRepair:
     async def _each(
         self, repairs: Iterable[tuple[str, Callable[[], Coroutine[Any, Any, object]]]]
     ) -> None:
-        """Make repairs, each with its subject. One that RabbitMQ refuses doesn't stop the rest."""
+        """Run the `repairs`, each given with a description. A refused repair doesn't stop the
+        others."""
         for what, repair in repairs:
             try:
                 await repair()
-            except Unavailable:  # the outage is logged elsewhere, and would fail the rest, too
+            # The outage is logged elsewhere, and the other repairs would fail too.
+            except Unavailable:
                 return
             except Refused as error:
                 if what not in self._failures:

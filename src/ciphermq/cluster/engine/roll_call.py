@@ -1,9 +1,9 @@
 """Asks all servers of a cluster a question, and finds out whether every one has answered.
 
-No table lists the servers. But each server, of any version, consumes the queue `EXPIRED`. So an
-answer says how many of that queue's consumers are its server's, and the answers are complete when
-they account for all that RabbitMQ counts. An older server ignores the question, and so shows as a
-consumer that nobody accounts for.
+No table lists the servers. But every server, of any version, consumes the queue `EXPIRED`. So each
+answer says how many of that queue's consumers belong to the answering server. The answers are
+complete when they add up to RabbitMQ's own count of consumers. An older server ignores the
+question, and so shows up as a consumer that no answer accounts for.
 """
 
 from __future__ import annotations
@@ -68,12 +68,14 @@ class RollCall:
         self._consumers_here = consumers_here
         self._open: dict[str, asyncio.Queue[_RollAnswer]] = {}
         self.server = secrets.token_hex(8)
-        """Names this server in notices, until it stops."""
+        """This server's random name in notices. It changes at each start."""
         self.subjects: dict[str, Callable[[RollQuestion], Awaitable[dict[str, int]]]] = {}
-        """What answers the questions of each subject. A refusal leaves a question unanswered."""
+        """For each subject, the function that answers its questions. If the function raises
+        `Refused`, the question stays unanswered."""
 
     async def ask(self, subject: str, queues: list[str], since_ms: int = 0) -> RollResult:
-        """Return the answers when all servers have given theirs, or after the timeout."""
+        """Ask all servers a question, and return their answers once all have come or the time is
+        up."""
         question = RollQuestion(secrets.token_hex(8), subject, queues, since_ms)
         arrived = self._open[question.id] = asyncio.Queue()
         answers: dict[str, _RollAnswer] = {}
@@ -86,7 +88,8 @@ class RollCall:
                     answer = await asyncio.wait_for(arrived.get(), _RECOUNT_INTERVAL)
                     answers[answer.server] = answer
                 if self.server in answers and arrived.empty():
-                    _, counted = await self._declarations.counts(EXPIRED)  # 0: a slow leader
+                    # 0 means that the leader was slow.
+                    _, counted = await self._declarations.counts(EXPIRED)
                     complete = 0 < counted <= sum(each.consumers for each in answers.values())
         finally:
             del self._open[question.id]
@@ -107,7 +110,8 @@ class RollCall:
     async def _answer(self, question: RollQuestion) -> None:
         with suppress(Refused, TimeoutError):
             async with asyncio.timeout(_ANSWER_TIMEOUT):
-                # A server that has just started or reconnected is about to be counted.
+                # A server that has just started or reconnected may not consume `EXPIRED` yet. Wait
+                # until it does, so that the answer includes that consumer.
                 while not self._consumers_here(EXPIRED):  # noqa: ASYNC110  (no event tells)
                     await asyncio.sleep(_RECOUNT_INTERVAL)
             values = await self.subjects[question.subject](question)

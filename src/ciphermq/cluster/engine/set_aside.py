@@ -1,4 +1,4 @@
-"""Stores the messages that another program has published, where they harm nothing."""
+"""Sets aside the messages that another program has published to a CipherMQ queue."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ciphermq.protocol.topology import QueueSpec
 
 
 class SetAsideQueue:
-    """The queue of messages that no server has published."""
+    """The RabbitMQ queue for messages that no CipherMQ server has published."""
 
     def __init__(self, declarations: Declarations, publisher: ConfirmedPublisher) -> None:
         self._declarations = declarations
@@ -19,7 +19,7 @@ class SetAsideQueue:
         self._kept = 0
 
     async def keep(self, message: DeliveredMessage) -> None:
-        """Store a message there. Raises `Unavailable`."""
+        """Publish a copy of `message` to the set-aside queue. Raises `Unavailable`."""
         await self._declarations.queue(QueueSpec(FOREIGN))
         self._kept += 1
         properties = foreign_properties(message.header.properties, f"foreign.{self._kept}")

@@ -1,9 +1,10 @@
-"""Finds readers whose node does not deliver, and gives them another one.
+"""Finds readers whose node has stopped delivering, and moves them to another node.
 
-A node delivers a queue's messages by its own replica of the queue. A full disk can end that replica
-while the node goes on. Then RabbitMQ assigns messages to the node's consumers, and nobody delivers
-them. They are not counted as waiting either, until the channel is closed. A replica that starts
-again by itself may have lost entries, so what such a node delivers afterwards can't be trusted.
+A node delivers a queue's messages through its own replica of the queue. A full disk can crash that
+replica while the node keeps running. RabbitMQ then assigns messages to the node's consumers, but
+nobody delivers them. They are not counted as waiting either, until the channel is closed. A replica
+that restarts by itself may have lost entries, so whatever such a node delivers afterwards can't be
+trusted.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class SilentNodes:
         try:
             if await reader.delivers():
                 return
-        except (Refused, *FAILURES):  # it reconnects, to any node
+        except (Refused, *FAILURES):  # the reader reconnects by itself, to any node
             reader.adjust()
             return
         self.found += 1

@@ -1,14 +1,14 @@
 """Lets a new consumer take over from its predecessor at another server, as on one broker.
 
-Two things would otherwise differ:
+Without this module, a cluster would differ from one broker in two ways:
 
-* A consumer replaces an older one of the same client and name. So each server announces its new
-  consumers, and the other servers end those that began earlier.
+* A consumer must replace an older consumer with the same client and name. So each server announces
+  its new consumers, and the other servers end matching consumers that began earlier.
 * A reader keeps its prefetched batches for a moment after its consumers have stopped. So a new
   consumer gets its credit only when all servers have requeued such batches.
 
-This is no lock. A server that is cut off, or of an earlier release, delays a consumer by
-`_TIMEOUT` at most, and goes on with its own consumers.
+This is not a lock. A server that is cut off, or runs an earlier release, delays a new consumer by
+at most `_TIMEOUT`, and keeps its own consumers running.
 """
 
 from __future__ import annotations
@@ -35,14 +35,16 @@ from ciphermq.server.engine.dispatch import Dispatch
 _NOTICE: Final = "consumer "
 _SUBJECT: Final = "takeover"
 _TIMEOUT: Final = 2.0
-"""Seconds that a new consumer waits for the servers. By then they requeue without being asked."""
+"""Seconds that a new consumer waits for the servers' answers. By then, the servers requeue their
+batches even without being asked."""
 _SLOW_COUNT: Final = 0.2
-"""Seconds after which a count may be wrong: RabbitMQ answers 0 if a leader takes 250 ms."""
+"""A count that takes longer than this many seconds may be wrong, because RabbitMQ answers 0 if the
+queue's leader takes 250 ms."""
 
 
 class _NewConsumer(msgspec.Struct, frozen=True):
     reader: str
-    """The key of its reader, which names its client and its queue."""
+    """The key of the consumer's reader, which contains the names of its client and its queue."""
     name: str
     instance: str
     at_ms: int
@@ -89,14 +91,17 @@ class ConsumerTakeover:
 
     async def wait_for_predecessors(self, reader: QueueReader) -> None:
         """Wait until the batches of stopped consumers are back in the reader's queue."""
-        if not (reader.consumers or reader.queue.messages):  # otherwise it has begun already
-            # The timeout must not interrupt a call to RabbitMQ, whose channel others use.
+        # Otherwise the reader is already receiving.
+        if not (reader.consumers or reader.queue.messages):
+            # Ask in a separate task, so that the timeout doesn't interrupt a call to RabbitMQ on a
+            # channel that others use.
             await asyncio.wait([self._tasks.start(self._ask(reader.name))], timeout=_TIMEOUT)
 
     async def _ask(self, name: str) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
-        with suppress(Refused, *FAILURES):  # the reader waits for RabbitMQ, and logs why
+        # The reader itself waits for RabbitMQ and logs the reason.
+        with suppress(Refused, *FAILURES):
             _, consumers = await self._declarations.counts(name)
             if consumers or loop.time() - began > _SLOW_COUNT:
                 await self._roll_call.ask(_SUBJECT, [name])
@@ -114,7 +119,8 @@ class ConsumerTakeover:
         if reader is None or new.server == server:
             return
         for old in reader.queue.consumers:
-            # A notice can be late, and must not end a receiver that has come here meanwhile.
+            # A notice can arrive late. It must not end a receiver that has reconnected to this
+            # server meanwhile.
             is_same_receiver = new.instance and new.instance == old.instance
             is_older = (reader.started_ms.get(old.number, 0), server) < (new.at_ms, new.server)
             if old.name == new.name and is_older and not is_same_receiver:
@@ -132,5 +138,6 @@ class ConsumerTakeover:
         for name in names:
             for reader in self._readers.of(name):
                 if not reader.is_used and (reader.consumers or reader.oldest()):
-                    with suppress(Refused, *FAILURES):  # a lost channel has returned everything
+                    # If the channel is lost, RabbitMQ requeues everything anyway.
+                    with suppress(Refused, *FAILURES):
                         await self._manager.requeue_ready(reader)

@@ -24,7 +24,7 @@ class EngineTasks:
         self._awaited: set[asyncio.Task[Any]] = set()
         self._cancelled: set[asyncio.Task[Any]] = set()
         self.running = False
-        """Whether the engine is running, so that failed work is retried."""
+        """Whether the engine is running. Failed work is retried only while it is."""
 
     def require_running(self) -> None:
         """Raise `Unavailable` unless the engine runs."""
@@ -32,21 +32,21 @@ class EngineTasks:
             raise Unavailable("the broker is stopping")
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start something that the engine's end cancels."""
+        """Start a task that is cancelled when the engine stops."""
         task = asyncio.get_running_loop().create_task(work)
         self._cancelled.add(task)
         task.add_done_callback(self._cancelled.discard)
         return task
 
     def track(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start something that the engine's end waits for."""
+        """Start a task that the engine waits for when it stops."""
         task = asyncio.get_running_loop().create_task(work)
         self._awaited.add(task)
         task.add_done_callback(self._awaited.discard)
         return task
 
     async def until_done(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Retry `work` until RabbitMQ and the catalog let it succeed, or the engine stops."""
+        """Retry `work` for as long as it raises `Unavailable` and the engine is running."""
         logged = False
         while True:
             try:
@@ -54,7 +54,7 @@ class EngineTasks:
             except Unavailable as error:
                 if not self.running:
                     raise
-                if not logged:  # once: it can take hours
+                if not logged:  # log only once, because this can go on for hours
                     _log.warning("waits for the cluster", reason=str(error))
                     logged = True
                 await asyncio.sleep(_RETRY_DELAY)

@@ -1,8 +1,9 @@
 """Queues, exchanges and bindings as all servers of a cluster know them.
 
-Their settings and owners are in PostgreSQL, they themselves in RabbitMQ, and a copy of the settings
-is in the broker's state, by which a server checks, routes and answers without waiting. A change is
-made in RabbitMQ and PostgreSQL, then here, and then the other servers are notified.
+The queues, exchanges and bindings themselves are in RabbitMQ, and their settings and owners are in
+PostgreSQL. Each server also has a copy of the settings in its broker's state, so that it can check,
+route and answer without waiting. A change is made first in RabbitMQ and PostgreSQL, then in the
+local copy, and then the other servers are notified.
 """
 
 from __future__ import annotations
@@ -36,13 +37,15 @@ from ciphermq.server.broker.topology import as_declared, updated_spec
 Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
 
 _CONCURRENCY: Final = 16
-"""Queues that are declared at the same time: each waits for the disks of RabbitMQ's nodes."""
+"""How many queues are declared concurrently. Each declaration waits for the disks of RabbitMQ's
+nodes."""
 
 _DEBOUNCE: Final = 0.01
-"""Seconds in which several notices lead to one reload of the topology."""
+"""Seconds within which several notices cause only one reload of the topology."""
 
 READER: Final = "\x00"
-"""Begins the keys of readers' queues in the broker's state. No queue's name can contain it."""
+"""The prefix of the keys of readers' queues in the broker's state. No queue's name can contain it.
+"""
 
 
 class Repairs(Protocol):
@@ -53,10 +56,11 @@ class Repairs(Protocol):
 
 
 class ClusterTopology:
-    """The declarations of all servers."""
+    """Changes the cluster's topology, and keeps this server's copy of it up to date."""
 
     repair: Repairs
-    """Set before the first use, since it needs this object to be constructed."""
+    """The owner sets this before the first use. It can't be passed in, because it is constructed
+    from this object."""
 
     def __init__(
         self,
@@ -69,8 +73,11 @@ class ClusterTopology:
         on_delete: Callable[[str], None],
         on_update: Callable[[], None],
     ) -> None:
-        """`on_delete` is called with the name of a queue before it is forgotten, `on_update`
-        after a queue has got other properties."""
+        """Connect to the engine's other parts.
+
+        `on_delete` is called with a queue's name before the queue is forgotten. `on_update` is
+        called after a queue's properties have changed.
+        """
         self._broker = broker
         self._shared = shared
         self._declarations = declarations
@@ -79,20 +86,21 @@ class ClusterTopology:
         self._on_delete = on_delete
         self._on_update = on_update
         self._changing = asyncio.Lock()
-        """Held from reading the catalog until the answer is followed, or an older answer could undo
-        a newer one."""
+        """Held from reading the catalog until the result is applied. Otherwise an older result
+        could undo a newer one."""
         self._learning = False
-        """Whether everything is to be learnt in a moment."""
+        """Whether a full reload of the topology is already scheduled."""
         self._declared: set[str] = set()
-        """The queues that are in the catalog. The broker makes dead-letter queues itself."""
+        """The names of the queues that are in the catalog. The broker's state can have more,
+        because the broker creates dead-letter queues itself."""
 
     def queues(self) -> list[Queue]:
-        """Return the queues that exist, without those of readers."""
+        """Return the declared queues and dead-letter queues, but not the readers' queues."""
         queues = self._broker.state.queues
         return [queue for key, queue in queues.items() if not key.startswith(READER)]
 
     async def targets(self, header: Header) -> tuple[Queue, ...]:
-        """Return the queues that a batch goes to, those of other servers included."""
+        """Return the queues that a batch goes to, including queues declared at other servers."""
         try:
             return self._broker.targets(header)
         except (NotFound, Unroutable):
@@ -102,7 +110,7 @@ class ClusterTopology:
     # --- following the catalog ----------------------------------------------------------------
 
     async def learn(self) -> None:
-        """Learn of everything that is declared now."""
+        """Reload the whole topology from the catalog."""
         async with self._changing:
             shared = await available(self._shared.read())
             queues = {spec.name: spec for spec in shared.queues}
@@ -115,7 +123,8 @@ class ClusterTopology:
             self._follow_bindings(set(shared.bindings))
 
     def follows(self, notice: str) -> Callable[[], Awaitable[None]] | None:
-        """Return what must be done since another server has changed something, or None."""
+        """Return the function that applies the change in a server's notice, or None if none is
+        needed."""
         if notice.startswith(QUEUE):
             return partial(self.learn_queue, notice.removeprefix(QUEUE))
         if notice in {EXCHANGES, EVERYTHING} and not self._learning:
@@ -124,13 +133,13 @@ class ClusterTopology:
         return None
 
     async def _learn_soon(self) -> None:
-        """Learn of everything: once for all notices of a moment."""
+        """Reload the topology after a short delay, so that a burst of notices causes one reload."""
         await asyncio.sleep(_DEBOUNCE)
         self._learning = False
         await self.learn()
 
     async def learn_queue(self, name: str) -> None:
-        """Learn whether a queue is declared, and how."""
+        """Reload one queue's settings from the catalog, or forget the queue if it is not there."""
         if not name.isprintable():  # no queue has such a name, and PostgreSQL fails on a NUL
             return
         async with self._changing:
@@ -140,7 +149,8 @@ class ClusterTopology:
         queue = self._broker.state.queues.get(name)
         if queue is not None and spec is not None and _is_update(queue.spec, spec):
             self._follow_update(spec)
-        # Messages may be on their way to a dead-letter queue that is not declared yet.
+        # Keep a dead-letter queue that is not in the catalog yet, because messages may be on their
+        # way to it.
         expected = queue is not None and queue.is_dead and name not in self._declared
         if queue is not None and queue.spec != spec and not (expected and spec is None):
             self.forget_queue(queue)
@@ -150,7 +160,7 @@ class ClusterTopology:
                 self._broker.topology.add_queue(self._broker.state.port.append(0, b""), spec)
 
     def _follow_update(self, spec: QueueSpec) -> None:
-        """Give a queue its new properties, and so the queues of its readers."""
+        """Apply updated settings to a queue, and to the queues of its readers."""
         for queue in self._broker.state.queues.values():
             if queue.spec.name == spec.name:
                 self._broker.topology.change_queue(queue, spec, queue.entries())
@@ -188,7 +198,7 @@ class ClusterTopology:
         if name not in self._broker.state.queues:
             await self.learn_queue(name)
         queue = self._broker.state.queue(name)
-        if name not in self._declared:  # a dead-letter queue that the broker has made
+        if name not in self._declared:  # the broker has created this dead-letter queue only locally
             await self._add(queue.spec)
         return queue
 
@@ -200,7 +210,8 @@ class ClusterTopology:
             for name in {source, spec.name}:
                 await self.learn_queue(name)
         except Unavailable:
-            # Programs declare at each start, and go on without the database if nothing is new.
+            # Programs declare their queues at each start. If the queue is known and unchanged, let
+            # them go on without the database.
             if spec.name in self._declared and _passes(self._broker.topology.check_queue, spec):
                 return self._broker.state.queue(spec.name)
             raise
@@ -227,15 +238,17 @@ class ClusterTopology:
         async with self._changing:
             self._follow_queue(name, await available(self._shared.update(name, change)))
         self._notices.send(QUEUE + name)
-        self._broker.state.queue(name)  # another server may have deleted it
+        self._broker.state.queue(name)  # raises if another server has deleted the queue
 
     async def _add(self, spec: QueueSpec) -> None:
-        if spec.name in self._declared:  # declaring it would hide a loss, and omit its bindings
+        # If RabbitMQ has lost the queue, only a repair reports the loss and restores the bindings.
+        if spec.name in self._declared:
             await self.repair.queue(spec.name)
         try:
             await self._declarations.queue(spec)
         except PreconditionFailed:
-            # An updated queue that came from another engine may have got other arguments then.
+            # Ignore the mismatch for an updated queue. If it came from another engine, it may have
+            # been declared in RabbitMQ with other arguments.
             if spec.declared is None:
                 raise
         async with self._changing:
@@ -243,7 +256,8 @@ class ClusterTopology:
         self._notices.send(QUEUE + spec.name)
 
     async def declare_dead(self, queue: Queue) -> None:
-        """Declare a dead-letter queue that the broker has made; do nothing for any other.
+        """Declare a dead-letter queue that the broker has created locally. Do nothing for other
+        queues.
 
         Raises `Unavailable` for as long as RabbitMQ refuses it.
         """
@@ -251,10 +265,13 @@ class ClusterTopology:
             await self.redeclare_dead(queue)
 
     async def redeclare_dead(self, queue: Queue) -> None:
-        """Declare a dead-letter queue that RabbitMQ lacks; raise as `declare_dead` does."""
+        """Declare a dead-letter queue that is missing from RabbitMQ.
+
+        Raises `Unavailable` for as long as RabbitMQ refuses it.
+        """
         try:
             await self._add(queue.spec)
-        except (PreconditionFailed, ResourceLimit) as error:  # the dead letters must wait
+        except (PreconditionFailed, ResourceLimit) as error:  # retry, so that the dead letters wait
             raise Unavailable(str(error)) from error
 
     async def delete_queue(
@@ -262,7 +279,7 @@ class ClusterTopology:
     ) -> int:
         """Delete a queue; return how many batches were in RabbitMQ.
 
-        `check` is awaited right before, and raises why the queue must stay.
+        `check` is awaited right before the deletion, and can raise an error to prevent it.
         """
         name, lost = queue.spec.name, 0
 
@@ -272,13 +289,15 @@ class ClusterTopology:
                 await check()
             lost = await self._declarations.delete_queue(name)
 
-        # Under the lock, or a queue that a client declares again at once would be deleted instead.
+        # Delete while holding the row's lock. Otherwise a client could declare the queue again at
+        # once, and that new queue would be deleted.
         await available(self._shared.locks.remove_queue(name, delete))
         await self.deleted(queue)
         return lost
 
     async def deleted(self, queue: Queue) -> None:
-        """Follow the deletion of a queue from the catalog and RabbitMQ, and notify the others."""
+        """Forget a queue that was deleted from the catalog and RabbitMQ, and notify the other
+        servers."""
         async with self._changing:
             if self._broker.state.queues.get(queue.spec.name) is queue:
                 self.forget_queue(queue)
@@ -290,7 +309,7 @@ class ClusterTopology:
         exchanges: Iterable[ExchangeSpec],
         bindings: Iterable[Binding],
     ) -> None:
-        """Declare what another engine has had, with its owners.
+        """Declare the queues, exchanges and bindings of another engine, keeping their owners.
 
         Raises `PreconditionFailed` if anything exists here with another owner or other settings.
         """
@@ -374,7 +393,8 @@ class ClusterTopology:
         await self._declarations.unbind(binding)
 
     async def _change(self, work: Awaitable[Any]) -> None:
-        """Change shared exchanges or bindings, follow the change, and notify the other servers."""
+        """Await a change of exchanges or bindings in the catalog, reload, and notify the other
+        servers."""
         await available(work)
         await self.learn()
         self._notices.send(EXCHANGES)
@@ -389,7 +409,8 @@ def _passes(check: Callable[[Spec], object], spec: Spec) -> bool:
 
 
 def _is_update(before: QueueSpec, spec: QueueSpec) -> bool:
-    """Whether these are other settings of the same queue, and not those of a new one."""
+    """Return whether `spec` is an update of the queue `before`, not a new queue of the
+    same name."""
     if spec == before or (spec.declared is None and before.declared is not None):
         return False
     return as_declared(spec) == as_declared(before)
@@ -405,7 +426,8 @@ async def _all(works: Iterable[Awaitable[None]]) -> None:
 def check_adopted(
     spec: QueueSpec | ExchangeSpec, existing: QueueSpec | ExchangeSpec | None
 ) -> None:
-    """Raise `PreconditionFailed` if `existing`, of the same name, is not the same."""
+    """Raise `PreconditionFailed` if the cluster has an `existing` object that differs
+    from `spec`."""
     if existing is not None and existing != spec:
         what = "queue" if isinstance(spec, QueueSpec) else "exchange"
         raise PreconditionFailed(

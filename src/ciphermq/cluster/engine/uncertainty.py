@@ -1,4 +1,4 @@
-"""Marks the refusals after which a batch may be stored all the same.
+"""Marks the refusals after which a batch may have been stored anyway.
 
 A sender concludes from any other refusal that its message was not stored.
 """
@@ -13,7 +13,10 @@ from ciphermq.errors import Refused
 
 @dataclass(slots=True)
 class Uncertainty:
-    """A block whose refusals get `maybe_stored`, if that holds when they are raised."""
+    """A context manager that sets `maybe_stored` on a refusal raised in its block.
+
+    It does so only if its own `maybe_stored` is true at that moment.
+    """
 
     maybe_stored: bool
 

@@ -1,8 +1,8 @@
 """Enforces a queue's updated limits in the servers, since RabbitMQ doesn't know them.
 
-The arguments of a quorum queue can't be changed over AMQP, and a queue can't be replaced without a
-moment in which confirmed messages could be lost. So RabbitMQ keeps the limits of the declaration,
-and an update can set any below them.
+A quorum queue's arguments can't be changed over AMQP, and replacing a queue would risk losing
+confirmed messages. So RabbitMQ keeps the limits of the original declaration. An update can only set
+limits up to those, and the servers enforce them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ _MEAN_WINDOW: Final = 1024
 
 
 def check_update(before: QueueSpec, spec: QueueSpec) -> None:
-    """Raise `PreconditionFailed` for a limit that RabbitMQ's own would make void."""
+    """Raise `PreconditionFailed` if an update raises a limit above the one that
+    RabbitMQ enforces."""
     for member in exceeded(spec):
         if member not in exceeded(before):
             raise PreconditionFailed(
@@ -33,10 +34,12 @@ def check_update(before: QueueSpec, spec: QueueSpec) -> None:
 
 
 def updated_ttl_ms(queues: Sequence[Queue]) -> int | None:
-    """Return when RabbitMQ may take a new batch out of all these queues; None: it knows itself.
+    """Return the expiration for a new batch in these queues, or None if the batch needs none.
 
-    A message has one expiration for all its queues. A server that reads it earlier applies each
-    queue's own time to live.
+    It needs one only if a queue was updated, because RabbitMQ knows the declared TTLs.
+
+    A message has one expiration for all its queues, so the longest TTL is used. A server that reads
+    the message earlier applies each queue's own TTL.
     """
     if all(queue.spec.declared is None for queue in queues):
         return None
@@ -53,14 +56,16 @@ class UpdatedLimits:
 
     @staticmethod
     def applies_to(queue: Queue) -> bool:
-        """Whether a queue may have a limit that RabbitMQ doesn't know."""
+        """Return whether a queue may have a limit that RabbitMQ doesn't know."""
         return queue.spec.declared is not None and has_limit(queue.spec)
 
     async def admit(self, queues: Sequence[Queue], size: int) -> None:
-        """Raise `QueueFull` unless a batch of `size` bytes fits all queues; an empty one takes any.
+        """Raise `QueueFull` unless a batch of `size` bytes fits all queues. An empty queue takes
+        any.
 
-        RabbitMQ reports how many batches wait, but not their size. The size is estimated from the
-        same number of batches, those that this server admitted last.
+        RabbitMQ reports how many batches are waiting, but not their size. So their size is
+        estimated from a moving average over about as many of the batches that this server admitted
+        last.
         """
         means = []
         for queue in queues:

@@ -1,4 +1,4 @@
-"""The seam at which the engine gets what clients of CipherMQ 1.x need of a cluster."""
+"""The seam through which the engine loads its support for clients of CipherMQ 1.x."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class EngineAccess:
     publish: Callable[[PublishRequest], Awaitable[Published]]
     """Sends a message to RabbitMQ."""
     wake: Callable[[], None]
-    """Delivers to clients."""
+    """Starts a round of deliveries to clients."""
     is_shared: Callable[[QueueReader], bool]
     """Whether other clients consume a reader's queue, too."""
     requeue_sealed: Callable[[QueueReader], Awaitable[None]]
@@ -46,10 +46,11 @@ class V1Support(Protocol):
         """Publish a message, unless any server has stored it before."""
 
     def resend(self, client: str, batch_id: bytes) -> bool:
-        """Deliver a client's message again; return False if other servers are asked for it."""
+        """Redeliver a client's message. Return False if it is not here, and other servers were
+        asked."""
 
     def on_notice(self, notice: str) -> None:
-        """Handle a notice of any server; ignore those about other things."""
+        """Handle a server's notice about 1.x messages. Ignore other notices."""
 
     async def watch(self) -> None:
         """Do the background work, until cancelled."""
