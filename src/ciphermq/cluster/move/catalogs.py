@@ -15,9 +15,9 @@ _log = get_logger("move")
 
 
 async def copy_keys(source: SqliteCatalog, target: PostgresCatalog) -> int:
-    """Copy the newest record of each client and group; return how many were missing in `target`.
+    """Copy the newest key record of each client and group, and return how many were copied.
 
-    A newer record in `target` stays.
+    A record in `target` that is at least as new is kept.
     """
     there = {entry.client: entry.version for entry in await target.keys()}
     copied = 0
@@ -34,7 +34,7 @@ async def copy_keys(source: SqliteCatalog, target: PostgresCatalog) -> int:
 
 
 async def copy_metadata(source: SqliteCatalog, target: PostgresCatalog) -> None:
-    """Copy what is recorded of batches, each row once, however often this is called.
+    """Copy the batches' metadata. Each row is merged only once, however often this is called.
 
     While the database is unavailable, this waits for it.
     """

@@ -35,11 +35,11 @@ _MAX_NAMED: Final = 10
 async def check_cluster(
     options: ClusterOptions, database: DatabaseSection, contents: JournalContents
 ) -> None:
-    """Raise an error that names what is wrong.
+    """Check that the cluster can take over the journal's `contents`, and raise an error if not.
 
-    That is `ClusterError` or `CatalogError` if RabbitMQ or PostgreSQL doesn't let this server in or
-    RabbitMQ denies it a permission. It is `PreconditionFailed` for what is in the cluster already
-    with other settings, and for leftovers of a move back that are in the way.
+    Raises `ClusterError` or `CatalogError` if RabbitMQ or PostgreSQL refuses the login, or if
+    RabbitMQ denies a permission. Raises `PreconditionFailed` if a queue or exchange already exists
+    with other settings, or if leftovers of a move back are in the way.
     """
     connection = ClusterConnection(options, "check before a move")
     pool = PostgresPool(database)
@@ -76,10 +76,11 @@ async def check_cluster(
 
 
 async def _check_permissions(connection: ClusterConnection) -> None:
-    """Raise `ClusterError` unless the user may configure, write and read whatever the name.
+    """Raise `ClusterError` unless the user may configure, write and read queues of any name.
 
-    AMQP can't ask for permissions, so this uses them on queues that end with the connection.
-    RabbitMQ names one, as it does a server's queue for notices. The other stands for any client's.
+    AMQP can't query permissions, so this tries them on two temporary queues. RabbitMQ names the
+    first, as it does a server's queue for notices. The second has a random name, and stands for any
+    client's queue.
     """
     channel = await connection.channel()
     try:
@@ -98,7 +99,8 @@ async def _check_permissions(connection: ClusterConnection) -> None:
 async def _check_leftovers(
     options: ClusterOptions, database: DatabaseSection, contents: JournalContents
 ) -> None:
-    """Raise `PreconditionFailed` for leftovers that can't be used again as they are.
+    """Raise `PreconditionFailed` if queues left in RabbitMQ by a move back can't be reused as they
+    are.
 
     Only an operator can see whether they are empty, so nothing here deletes them.
     """
@@ -116,7 +118,8 @@ async def _check_leftovers(
             elif here[spec.name] != spec:
                 problems.append(f"{spec.name!r} has another owner or other settings here")
             elif await cluster.payloads.has_manifest(spec.name):
-                # Its chunks would go with that message, though other queues here may need them.
+                # Settling that old manifest would delete the payload's chunks, although queues in
+                # the journal may still need them.
                 problems.append(f"{spec.name!r} still has a large payload there")
     if problems:
         raise PreconditionFailed(
@@ -133,9 +136,10 @@ def _listed(problems: list[str]) -> str:
 
 
 async def check_alone(options: ClusterOptions, database: DatabaseSection) -> bool:
-    """Return whether a cluster has queues that could leave it.
+    """Check that no other server uses the cluster, and return whether it has queues to move.
 
-    Leftovers count even if they seem empty: only reading a queue shows for sure that it is.
+    Leftovers of an earlier move count even if they seem empty, because only reading a queue shows
+    that for certain.
 
     Raises `PreconditionFailed` if several servers use it, and `ClusterError` or `CatalogError` if
     RabbitMQ or PostgreSQL doesn't let this server in.
@@ -152,7 +156,7 @@ async def check_alone(options: ClusterOptions, database: DatabaseSection) -> boo
 
 
 async def count_batches(options: ClusterOptions, database: DatabaseSection) -> int:
-    """Return how many batches wait in the cluster, about; 0 if it can't be asked."""
+    """Return roughly how many batches wait in the cluster, or 0 if it can't be reached."""
     try:
         async with _cluster(options, database) as cluster:
             shared = await cluster.start()
@@ -177,7 +181,7 @@ async def _cluster(
 
 
 async def _refusals(checks: Iterable[Awaitable[None]]) -> list[str]:
-    """Return what the checks refuse; raise any other error."""
+    """Await the checks and return the texts of their refusals. Any other error is raised."""
     problems = []
     for outcome in await asyncio.gather(*checks, return_exceptions=True):
         if isinstance(outcome, Refused):

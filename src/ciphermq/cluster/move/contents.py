@@ -36,13 +36,13 @@ class JournalContents(NamedTuple):
     """The declarations in a journal."""
 
     queues: list[QueueSpec]
-    """Without those for chunks of payloads."""
+    """The declared queues, except the queues for chunks of large payloads."""
     exchanges: list[ExchangeSpec]
     bindings: list[Binding]
 
 
 class _NoJournal:
-    """The broker's `JournalPort` for a replay."""
+    """A `JournalPort` that can't be written, for replaying a journal's topology."""
 
     def append(self, kind: int, meta: bytes, payload: Sealed | None = None) -> int:
         raise InternalError("a journal that is only read can't be written")
@@ -53,7 +53,10 @@ class _NoJournal:
 
 
 def read_topology(directory: Path) -> JournalContents:
-    """Return what is declared in a journal; nothing if there is none. Its broker may be running."""
+    """Return the declarations in a journal, which are empty if there is no journal.
+
+    The journal's broker may be running meanwhile.
+    """
     broker = _replay_topology(directory)
     queues = broker.state.queues.items()
     return JournalContents(
@@ -64,12 +67,12 @@ def read_topology(directory: Path) -> JournalContents:
 
 
 def is_empty(directory: Path) -> bool:
-    """Whether a directory contains no journal, as after a move."""
+    """Return whether a directory contains no journal, as after a move."""
     return not directory.is_dir() or not list_segments(OsFiles(), directory)
 
 
 async def count_messages(directory: Path) -> int:
-    """Return how many messages wait in a journal that nobody else uses."""
+    """Return how many messages wait in a journal. No broker may be using the journal."""
     engine = EmbeddedEngine(directory, options=EmbeddedOptions(store=StoreOptions(reserve=0)))
     try:
         await engine.start()

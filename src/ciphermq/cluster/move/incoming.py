@@ -18,13 +18,14 @@ from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 
 _QUEUE: Final = "\x00"
-"""The prefix by which a queue counts as a sender, so that the publisher keeps its order. No
-client's name contains it."""
+"""The prefix that turns a queue's name into a sender's name for the publisher, which then keeps the
+queue's batches in order. No client's name contains it."""
 _DEFAULTS: Final = QueueSpec("")
 
 
 class IncomingQueues:
-    """Declares what the other engine has had, and publishes its messages as they were there."""
+    """Declares another engine's queues in the cluster, and publishes its batches with
+    their state."""
 
     def __init__(
         self,
@@ -34,7 +35,8 @@ class IncomingQueues:
         published: Dedup,
         clock: BrokerClock,
     ) -> None:
-        """`published`: this engine's index for deduplication."""
+        """Connect to the engine's other parts. `published` is this engine's index for
+        deduplication."""
         self._topology = topology
         self._declarations = declarations
         self._publisher = publisher
@@ -42,7 +44,8 @@ class IncomingQueues:
         self._clock = clock
         self._count = 0
         self._cannot_fill_up: set[str] = set()
-        """Queues with enough capacity for the move: they were empty, and have the same limits."""
+        """The queues that are known to have space for all moved messages: they have no limit, or
+        they were empty and have the same limits as in the old engine."""
 
     def remember(self, published: Iterable[DedupRecord]) -> None:
         """Remember batches that were published at the other engine."""
@@ -67,15 +70,15 @@ class IncomingQueues:
         self._cannot_fill_up.add(queue)
 
     async def cannot_fill_up(self, spec: QueueSpec) -> bool:
-        """Whether a queue can't become full by what moves."""
+        """Return whether a queue is certain to have space for all its moved messages."""
         await self.capacity(spec, 1)
         return spec.name in self._cannot_fill_up
 
     async def capacity(self, spec: QueueSpec, most: int) -> int:
-        """Return how many batches, `most` at most, can go to a queue together.
+        """Return how many batches, up to `most`, may be published to a queue concurrently.
 
-        When a queue is full, RabbitMQ refuses one, and may accept the next a moment later. So those
-        that may not fit go one after the other.
+        A full queue refuses one batch and may accept the next a moment later, which would change
+        their order. So batches that may not fit are published one at a time.
         """
         if spec.name in self._cannot_fill_up:
             return most

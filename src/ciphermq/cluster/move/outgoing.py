@@ -1,9 +1,10 @@
 """Reads the queues of a cluster whose servers have stopped, for an engine that takes them over.
 
-No queue is deleted here. RabbitMQ may hold messages as unacknowledged: for a consumer on a node
-that has crashed, or for a server that is cut off. AMQP 0.9.1 doesn't show them: a declare and a
-purge count only ready messages, and quorum queues don't implement deleting "if empty". So the
-emptied queues stay as *leftovers*, until an operator removes them or the queues move there again.
+No queue is deleted here, because RabbitMQ may still hold unacknowledged messages for a consumer on
+a crashed node, or for a server that is cut off. AMQP 0.9.1 doesn't reveal such messages: a declare
+and a purge count only ready messages, and quorum queues can't be deleted "if empty". So the emptied
+queues stay in RabbitMQ as *leftovers*, until an operator removes them or the queues move there
+again.
 """
 
 from __future__ import annotations
@@ -36,17 +37,18 @@ from ciphermq.protocol.topology import ExchangeSpec
 _CONCURRENCY: Final = 16
 
 OWN_QUEUES: Final = (EXPIRED, DUE, *(spec.name for spec in delays.QUEUES))
-"""The servers' own queues, in which batches of any other queue may be."""
+"""The servers' own queues, which may hold expired or delayed batches of any other queue."""
 
 
 class ClusterQueues:
-    """The declarations of a cluster's servers, and the messages in its queues."""
+    """Reads a cluster's declarations, and the messages in its queues."""
 
     def __init__(self, options: ClusterOptions, topology: PostgresTopology) -> None:
-        """`topology` belongs to a catalog that must be started first."""
+        """Prepare the connections. The catalog that `topology` belongs to must be started first."""
         self._connection = ClusterConnection(options, "move")
         self._declarations = Declarations(self._connection)
-        # One of its own: the publisher leaves a node that confirms late, and reading goes on.
+        # The publisher gets its own connection, because it aborts the connection to a node that is
+        # slow to confirm. That must not interrupt the reading.
         self._marking = ClusterConnection(options, "marks of a move")
         self._publisher = ConfirmedPublisher(self._marking, options.timeout)
         self._shared = topology
@@ -68,15 +70,16 @@ class ClusterQueues:
         await asyncio.gather(self._marking.close(), self._connection.close())
 
     async def servers(self) -> int:
-        """Return how many servers of the cluster run: each consumes one certain queue."""
+        """Return how many servers of the cluster are running, by counting the consumers of
+        `EXPIRED`."""
         try:
             return (await self._declarations.exact_counts(EXPIRED)).consumers
         except NotFound:
             return 0
 
     async def batches(self, queues: Iterable[str]) -> dict[str, int]:
-        """Return how many batches wait in each queue that is there: a guess, which may be 0
-        wrongly."""
+        """Return how many batches wait in each of `queues` that exists. A count may wrongly
+        be 0."""
         found: dict[str, int] = {}
         slots = asyncio.Semaphore(_CONCURRENCY)
 
@@ -94,7 +97,7 @@ class ClusterQueues:
 
     @asynccontextmanager
     async def reading(self, queue: str) -> AsyncIterator[QueueReading]:
-        """Read all that is in a queue now.
+        """Yield a `QueueReading` of all messages that are in a queue now.
 
         Raises `NotFound` if the queue doesn't exist in RabbitMQ. May also raise `Unavailable`.
         """
@@ -124,11 +127,12 @@ class ClusterQueues:
         await available(self._shared.remove(spec))
 
     async def keep_servers_out(self) -> None:
-        """Let no other server start with these queues any more."""
+        """Record the move back in the catalog, so that other servers refuse to start on these
+        queues."""
         await available(self._shared.set_moved_back(moved=True))
 
     async def leave(self, queues: list[str]) -> None:
-        """Note that these queues are emptied, and are leftovers from now on."""
+        """Mark these emptied queues as leftovers."""
         await available(self._shared.leave(queues))
 
     async def leftovers(self) -> set[str]:
@@ -142,18 +146,19 @@ class ClusterQueues:
         """
         names = await self.leftovers()
         removed = list(names - (await self.batches(names)).keys())
-        # An expired or delayed batch is outside of its queue, and still needs that queue's
-        # settings.
+        # An expired or delayed batch waits outside its queue, and still needs that queue's
+        # settings. So forget nothing while there may be such batches.
         if removed and not await self._has_own_batches():
             await self._shared.forget(removed)
             await self.payloads.clean(now_ms(), 0)
 
     async def _has_own_batches(self) -> bool:
-        """Whether the servers' own queues hold a batch, or may."""
+        """Return whether the servers' own queues may hold any batch."""
         for name in OWN_QUEUES:
             with suppress(NotFound):
                 waiting, consumers = await self._declarations.exact_counts(name)
-                # The consumers of the other two are running servers, which send batches on at once.
+                # A consumer may hold unacked batches. But the consumers of `EXPIRED` and `DUE` are
+                # running servers, which forward batches at once.
                 if waiting or (consumers and name not in (EXPIRED, DUE)):
                     return True
         return False

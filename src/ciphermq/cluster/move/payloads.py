@@ -1,8 +1,8 @@
 """Moves the chunks of large payloads between a journal and PostgreSQL.
 
-A payload is copied before any of its manifests, chunk by chunk, and removed where it was
-after the last of them. So a crash at any moment loses nothing, and the next start goes on behind
-the chunks that are there.
+A payload is copied chunk by chunk before any of its manifests moves. It is removed from the old
+engine only after its last manifest has moved. So a crash at any moment loses nothing, and the next
+start continues after the last chunk that was copied.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class PayloadsToCluster:
         clock: Callable[[], int],
         on_chunk: Callable[[], None],
     ) -> None:
-        """`on_chunk` is called for each chunk that has moved."""
+        """Prepare the move. `on_chunk` is called for each chunk that has moved."""
         self._source = source
         self._target = target
         self._clock = clock
@@ -52,15 +52,20 @@ class PayloadsToCluster:
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def begin(self) -> None:
-        """Have the senders of unfinished payloads wait for them, and keep those with a manifest."""
+        """Mark the journal's payloads as `MOVING` in PostgreSQL.
+
+        That makes the senders of unfinished payloads wait, and keeps the chunks of finished
+        payloads from being deleted.
+        """
         here = self._source.payloads()
         for each in await available(self._target.live()):
             if each.state == PayloadState.MOVING and each.name not in here:
                 await self._complete(each.name)
         for name in here:
             if self._source.has_manifest(name):
-                # After a move back was reversed, the message may be in other queues of RabbitMQ.
-                # The last ack there must not delete the chunks before the messages here have moved.
+                # If a move back was reversed, other queues in RabbitMQ may still have the manifest.
+                # The last ack there must not delete the chunks before the journal's manifests have
+                # moved.
                 await available(self._target.hold(name, self._clock()))
             await available(self._target.declare(name, self._clock(), PayloadState.MOVING))
 
@@ -78,7 +83,7 @@ class PayloadsToCluster:
             await available(self._target.place_moved(name, entry.queue.spec.name, placed_ms))
 
     async def after(self, name: str) -> None:
-        """Remove a payload if all its manifests have moved."""
+        """Remove a payload from the journal if all its manifests have moved."""
         if not self._source.has_manifest(name):
             await self._complete(name)
             self._source.remove_payload(name)
@@ -106,7 +111,7 @@ class PayloadsToCluster:
                     max_bytes=_ANY_SIZE,
                     state=PayloadState.MOVING,
                 )
-                if not await available(stored):  # its sender has deleted it
+                if not await available(stored):  # the sender has deleted the payload
                     return
                 self._on_chunk()
 
@@ -124,7 +129,7 @@ class PayloadsToJournal:
         clock: Callable[[], int],
         on_chunk: Callable[[], None],
     ) -> None:
-        """`on_chunk` is called for each chunk that has moved."""
+        """Prepare the move. `on_chunk` is called for each chunk that has moved."""
         self._source = source
         self._target = target
         self._clock = clock
@@ -133,7 +138,8 @@ class PayloadsToJournal:
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def begin(self) -> None:
-        """Have the senders of unfinished payloads wait for them."""
+        """Announce the unfinished payloads to the journal, so that their senders wait for
+        the move."""
         for each in await available(self._source.live()):
             if each.state == PayloadState.OPEN:
                 await self._declare(each.name)
@@ -153,9 +159,13 @@ class PayloadsToJournal:
     async def moving(
         self, queue: str, batches: Sequence[MovedBatch]
     ) -> AsyncIterator[Sequence[MovedBatch]]:
-        """Copy the payloads of the manifests among batches that the block stores in a queue.
+        """Wrap the storing of `batches` in `queue`, to move the payloads of any manifests among
+        them.
 
-        Yields the batches without those that were acknowledged before.
+        The payloads are copied before the block, and their places in PostgreSQL are settled after
+        it.
+
+        Yields the batches to store, which leave out manifests that were already acknowledged.
         """
         places: list[tuple[str, int]] = []
         left = []
@@ -181,20 +191,21 @@ class PayloadsToJournal:
                 self._target.incoming.release_payload(name)
 
     async def end(self) -> None:
-        """Delete the chunks in PostgreSQL, but not those whose message may still turn up."""
+        """Delete the chunks in PostgreSQL, except for payloads whose manifest may still turn up."""
         for each in await available(self._source.live()):
             if each.state == PayloadState.MOVING:  # a move to the cluster was reversed
                 await available(
                     self._source.manifest_confirmed(each.name, self._clock(), PayloadState.MOVING)
                 )
-        # The rows of ended payloads stay: a late copy of their message is detected by them.
+        # The rows of ended payloads are kept, so that a late copy of a manifest is recognised as a
+        # duplicate.
         await available(self._source.clean(self._clock(), 0))
 
     async def _declare(self, name: str) -> None:
         client, _ = naming.parse_queue(name) or ("", 0)
         try:
             await self._target.incoming.declare([QueueSpec(name, owner=client)])
-        except PreconditionFailed as error:  # an administrator has declared it
+        except PreconditionFailed as error:  # an administrator has declared a queue of that name
             _log.warning("a payload is another client's", reason=str(error))
 
     async def _copy(self, name: str) -> None:

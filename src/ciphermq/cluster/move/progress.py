@@ -1,4 +1,4 @@
-"""How far a move is: counted by what moves the messages, written down twice a second."""
+"""Tracks the progress of a move, and writes it to the move's note twice a second."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ class LeftMessages(NamedTuple):
     """The messages that have not moved yet."""
 
     to_move: int
-    """All messages that can move, including those not yet due."""
+    """The number of messages that can move, including the delayed ones."""
     delayed: int
     kept: Mapping[str, int]
-    """The messages that can't move, by queue."""
+    """The number of messages that can't move, for each queue."""
 
 
 class MoveProgress:
@@ -47,15 +47,16 @@ class MoveProgress:
         self.chunks = 0
         """Chunks of large payloads that have moved."""
         self.problem = ""
-        """Why nothing moves now."""
+        """Why the move is stalled, or "" if it is not."""
         self.finishing = False
-        """Whether no further queue may begin to move."""
+        """Whether the move is winding down, so that no further queue may begin to move."""
         self._partly_moved: set[str] = set()
         self.roomy = set(note.roomy)
-        """Queues that have begun to move, with enough capacity for all their moved messages."""
+        """The partly moved queues that are known to have space in the new engine for all their
+        messages."""
 
     async def begin(self) -> None:
-        """Write down that messages move, now and from time to time."""
+        """Record that the move has begun, and start writing its progress regularly."""
         await self._write(MoveStep.MOVING)
         self._task = asyncio.get_running_loop().create_task(restarting(self._keep_writing))
 
@@ -65,9 +66,10 @@ class MoveProgress:
             await self._write(MoveStep.MOVING)
 
     async def stop(self) -> None:
-        """Write down how far the move is, for the last time unless it is `done`."""
+        """Stop the regular writes, and write the progress once more unless the move is complete."""
         if self._task is not None:
-            # A cancelled write may be dropped, or may end after the last one.
+            # Cancel only between two writes. A cancelled write could be dropped, or could finish
+            # after the final one.
             async with self._writing:
                 self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -87,9 +89,10 @@ class MoveProgress:
         self.chunks += 1
 
     async def finish(self) -> None:
-        """Let no further queue begin, and return when none is partly moved.
+        """Let no further queue begin to move, and wait until no queue is partly moved.
 
-        While nothing moves, this does not wait for long: the cluster may have failed.
+        If the move makes no progress for `_STALL_TIMEOUT`, this gives up, because the cluster may
+        have failed.
         """
         self.finishing = True
         loop = asyncio.get_running_loop()

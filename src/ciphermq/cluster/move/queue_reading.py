@@ -1,7 +1,8 @@
 """Reads one queue of RabbitMQ to its end.
 
-RabbitMQ says that a queue is empty while it elects the queue's leader. So the end is a message of
-our own: once it arrives, the whole queue has been read.
+RabbitMQ reports a queue as empty while it elects the queue's leader, so its counts can't show the
+end. Instead we publish a marker message to the queue. Once the marker arrives, the whole queue has
+been read.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from ciphermq.errors import QueueFull, Unavailable
 _PREFETCH: Final = 256
 _RETRY_DELAY: Final = 0.1
 _IDLE_TIMEOUT: Final = 5.0
-"""Seconds without a message after which another server may have taken the mark."""
+"""Seconds without a message after which another server is assumed to have taken the marker."""
 
 _MARK: Final = "ciphermq-mark"
-"""The header of a message that is only a mark."""
+"""The header that identifies a marker message."""
 
 
 class QueueReading:
-    """The messages of one queue, in order, up to a mark that is put behind them."""
+    """Reads one queue's messages in order, up to a marker that it publishes behind them."""
 
     def __init__(self, queue: str, channel: Channel, publisher: ConfirmedPublisher) -> None:
         self._queue = queue
@@ -41,10 +42,10 @@ class QueueReading:
         self._marking: asyncio.Task[None] | None = None
         self._ended = False
         self.old_marks = 0
-        """Marks of earlier readings, which were interrupted."""
+        """The number of markers found from earlier readings that were interrupted."""
 
     async def begin(self) -> None:
-        """Have RabbitMQ deliver."""
+        """Start consuming the queue, and start publishing the marker."""
         await self._channel.basic_qos(prefetch_count=_PREFETCH)
         await self._channel.basic_consume(self._queue, self._deliver)
         self._marking = asyncio.get_running_loop().create_task(self._put_mark())
@@ -56,7 +57,7 @@ class QueueReading:
         while True:
             try:
                 await self._publisher.publish(b"", properties, exchange="", key=self._queue)
-            except QueueFull:  # until some of it is read
+            except QueueFull:  # retry until reading has made space
                 await asyncio.sleep(_RETRY_DELAY)
             else:
                 return
@@ -66,9 +67,11 @@ class QueueReading:
         self._more.set()
 
     async def next(self) -> tuple[list[DeliveredMessage], int]:
-        """Return the next messages, and the tag that acknowledges them; none at the end.
+        """Return the next messages, and the tag that acknowledges all of them.
 
-        Acknowledge them before the next call.
+        At the end of the queue, the list is empty.
+
+        The caller must acknowledge the messages before the next call.
         """
         found: list[DeliveredMessage] = []
         tag = 0
@@ -91,7 +94,8 @@ class QueueReading:
         return found, tag
 
     async def _wait(self) -> None:
-        """Wait for a message, but not for a mark that somebody else has taken."""
+        """Wait for a message. Raise `Unavailable` if the marker was published but
+        doesn't arrive."""
         try:
             async with asyncio.timeout(_IDLE_TIMEOUT):
                 await self._more.wait()
@@ -102,17 +106,17 @@ class QueueReading:
                 ) from None
 
     def _check(self) -> None:
-        """Raise an error if the mark can't come."""
+        """Raise an error if the marker can no longer arrive."""
         if self._channel.is_closed:
             raise Unavailable(f"queue {self._queue!r} can't be read: the connection is lost")
         if self._marking is not None and self._marking.done():
             self._marking.result()
 
     async def ack(self, tag: int) -> None:
-        """Acknowledge all messages up to this one."""
+        """Acknowledge all messages up to and including `tag`."""
         await self._channel.basic_ack(tag, multiple=True, wait=False)
 
     async def end(self) -> None:
-        """Forget the mark if it is not in the queue yet."""
+        """Stop trying to publish the marker, if that has not succeeded yet."""
         if self._marking is not None:
             await end_tasks(self._marking)

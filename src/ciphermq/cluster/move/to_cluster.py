@@ -37,7 +37,7 @@ from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 
 _WINDOW: Final = 256
 _WINDOW_BYTES: Final = 8 * MIB
-"""The batches and bytes of a queue that are in flight at the same time."""
+"""A queue has at most `_WINDOW` batches and this many bytes in flight at a time."""
 _CONCURRENT_QUEUES: Final = 4
 _RETRY_DELAY: Final = 0.25
 _STOP_TIMEOUT: Final = 10.0
@@ -48,7 +48,7 @@ _log = get_logger("move")
 class MoveToCluster:
     """A move from `source` to `target`, which the server runs beside its clients.
 
-    `source` has no clients. It is started and stopped here.
+    `source` serves no clients, and this object starts and stops it.
     """
 
     def __init__(
@@ -61,8 +61,11 @@ class MoveToCluster:
         *,
         catalogs: tuple[SqliteCatalog, PostgresCatalog] | None,
     ) -> None:
-        """`journal`: the directory of `source`; `catalogs`: the former one and the new one, or None
-        if they are the same."""
+        """Prepare the move. `journal` is the directory of `source`.
+
+        `catalogs` is the pair of the old and the new catalog, or None if the catalog doesn't
+        change.
+        """
         self._begun = note.step is MoveStep.MOVING
         self._progress = MoveProgress(file, note, self._left)
         self._journal = journal
@@ -78,7 +81,10 @@ class MoveToCluster:
     # --- for the server -----------------------------------------------------------------------
 
     async def copy_catalog(self) -> None:
-        """Copy key records to the new catalog, which is started, and metadata from now on."""
+        """Copy the key records to the new catalog, and start copying metadata in the background.
+
+        The new catalog must already be started.
+        """
         if self._catalogs is None:
             return
         former, new = self._catalogs
@@ -95,9 +101,10 @@ class MoveToCluster:
             await self._catalogs[0].stop()
 
     async def start(self, on_failure: Callable[[Exception], None]) -> None:
-        """Declare everything at the new engine, which is started, and begin to move messages.
+        """Declare the topology at the new engine, which must be running, and begin to move
+        messages.
 
-        `on_failure` is called if the move can't go on before the next start.
+        `on_failure` is called if the move fails and can only continue at the next start.
         """
         source, target = self._source, self._target
         target.arrivals.moving = True
@@ -117,7 +124,7 @@ class MoveToCluster:
         self._moving = fail_after(self._move(), on_failure)
 
     async def _declare(self) -> None:
-        """Declare at the new engine what the journal has."""
+        """Declare the journal's queues, exchanges and bindings at the new engine."""
         outgoing, incoming = self._outgoing, self._target.incoming
         if self._begun:
             # Don't recreate anything that clients have deleted since the move began.
@@ -125,7 +132,8 @@ class MoveToCluster:
             try:
                 await incoming.declare(left)
             except PreconditionFailed as error:
-                # Somebody has deleted such a queue and made another one, which gets the messages.
+                # Somebody has replaced such a queue with a new one of the same name. The new queue
+                # gets the messages.
                 _log.warning("a queue has changed since the move began", reason=str(error))
         else:
             await incoming.declare(outgoing.queues(), outgoing.exchanges(), outgoing.bindings())
@@ -137,11 +145,11 @@ class MoveToCluster:
         return LeftMessages(messages - kept.total(), outgoing.delayed(), kept)
 
     async def finish_queues(self) -> None:
-        """Move what is left of queues that are partly moved, and begin no others."""
+        """Finish the queues that are partly moved, and begin no others."""
         await self._progress.finish()
 
     async def stop(self) -> None:
-        """Wait for what is in flight, and stop; the next start goes on."""
+        """Wait for the batches in flight, and stop. The next start continues the move."""
         self._stopping = True
         await self._end_copying()
         if self._moving is not None:
@@ -182,7 +190,7 @@ class MoveToCluster:
 
     async def _move_queue(self, name: str) -> None:
         spec, incoming = self._outgoing.spec(name), self._target.incoming
-        if name in self._progress.roomy:  # it was empty there before this server was started again
+        if name in self._progress.roomy:  # an earlier run found that the queue has enough space
             incoming.trust(name)
         elif await incoming.cannot_fill_up(spec) and self._fits_with_duplicates(spec):
             self._progress.roomy.add(name)
@@ -196,7 +204,7 @@ class MoveToCluster:
         self._target.arrivals.done(name)
 
     def _fits_with_duplicates(self, spec: QueueSpec) -> bool:
-        """Whether a queue can hold all of its messages, and the duplicates of a crash."""
+        """Return whether a queue's limits allow all its messages, plus duplicates after a crash."""
         outgoing, name = self._outgoing, spec.name
         return (
             outgoing.bytes(name) + 2 * _WINDOW_BYTES <= spec.max_bytes
@@ -240,7 +248,7 @@ class MoveToCluster:
         self._progress.problem = ""
 
     async def _until_done(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Retry `work` until PostgreSQL lets it succeed, or the server stops."""
+        """Retry `work` after each refusal, until it succeeds or the server stops."""
         while not self._stopping:
             try:
                 await work()
@@ -256,7 +264,7 @@ class MoveToCluster:
         self._progress.moved += messages
 
     def _keep(self, entry: QueueEntry, reason: Exception) -> None:
-        """Leave a batch in the journal: it can never move."""
+        """Leave a batch that can never move in the journal, and log it."""
         _log.error(
             "a batch can't move, and stays in the journal",
             queue=entry.queue.spec.name,
@@ -273,10 +281,11 @@ class MoveToCluster:
         await asyncio.sleep(_RETRY_DELAY)
 
     async def _wait_after(self, problem: Refused, entry: QueueEntry) -> None:
-        """Wait before a refused batch is tried again: the cluster may be down, the queue full."""
+        """Pause before a refused batch is retried, and redeclare its queue if that is missing."""
         await self._pause(problem)
         if isinstance(problem, NotFound | Unroutable):
-            # Somebody has deleted the queue in RabbitMQ, but these messages are not lost yet.
+            # Somebody has deleted the queue in RabbitMQ. The journal still has these messages, so
+            # declare the queue again.
             try:
                 await self._target.incoming.declare([entry.queue.spec])
             except Refused as error:

@@ -32,8 +32,8 @@ _STOP_TIMEOUT: Final = 10.0
 _SETTLE_TIME: Final = 1.0
 """Seconds without a new message after which no more are expected."""
 _SETTLE_TIME_IF_MISSING: Final = 60.0
-"""The settle time if fewer messages have arrived than were counted: RabbitMQ may be slow, and later
-messages need another move."""
+"""The settle time if fewer messages have arrived than were counted. It is long because RabbitMQ may
+be slow, and messages that arrive later would need another move."""
 _DISCONNECT_TIMEOUT: Final = 5.0
 """Seconds within which RabbitMQ notices that this server's former engine has left."""
 
@@ -60,7 +60,7 @@ class MoveToJournal:
         self._leftovers: set[str] = set()
         """Queues that an earlier move has emptied."""
         self._batches: dict[str, int] = {}
-        """How many batches each queue still has in RabbitMQ."""
+        """How many batches each queue still has in RabbitMQ, as far as is known."""
         self._stopping = False
         self._moving: asyncio.Task[None] | None = None
 
@@ -70,11 +70,12 @@ class MoveToJournal:
         """Do nothing: the catalog stays in PostgreSQL."""
 
     async def start(self, on_failure: Callable[[Exception], None]) -> None:
-        """Declare everything at the new engine, which is started, and begin to move messages.
+        """Declare the topology at the new engine, which must be running, and begin to move
+        messages.
 
-        `on_failure` is called if the move can't go on before the next start. Raises
-        `PreconditionFailed` while other servers use the cluster. A move that has begun waits for
-        them to stop instead.
+        `on_failure` is called if the move fails and can only continue at the next start. Raises
+        `PreconditionFailed` if other servers use the cluster. But if the move began in an earlier
+        run, it waits for those servers to stop instead.
         """
         self._shared = await self._source.start()
         self._leftovers = await self._source.leftovers()
@@ -106,7 +107,7 @@ class MoveToJournal:
         self._batches = dict.fromkeys(names, 0) | await self._source.batches({*names, *OWN_QUEUES})
 
     async def _declare(self) -> None:
-        """Declare at the new engine what the cluster has."""
+        """Declare the cluster's queues, exchanges and bindings at the new engine."""
         queues, exchanges, bindings = self._shared
         # Don't needlessly recreate anything that clients have deleted here since the move began.
         known = {each.name for each in queues} if self._begun else self._leftovers
@@ -119,7 +120,10 @@ class MoveToJournal:
             await self._target.incoming.declare(new, exchanges, bindings)
 
     async def _declare_left(self, spec: QueueSpec) -> None:
-        """Declare a queue that may have changed here since the move began: it gets the messages."""
+        """Declare a queue that may have been replaced here since the move began.
+
+        If its settings differ, the existing queue gets the messages.
+        """
         try:
             await self._target.incoming.declare([spec])
         except PreconditionFailed as error:
@@ -129,11 +133,11 @@ class MoveToJournal:
         return LeftMessages(sum(self._batches.values()), 0, {})
 
     async def finish_queues(self) -> None:
-        """Move what is left of queues that are partly moved, and begin no others."""
+        """Finish the queues that are partly moved, and begin no others."""
         await self._progress.finish()
 
     async def stop(self) -> None:
-        """Wait for what is in flight, and stop; the next start goes on."""
+        """Wait for the batches in flight, and stop. The next start continues the move."""
         self._stopping = True
         if self._moving is not None:
             await asyncio.wait({self._moving}, timeout=_STOP_TIMEOUT)
@@ -146,7 +150,7 @@ class MoveToJournal:
     async def _move(self) -> None:
         await self._until_done(self._source.keep_servers_out)
         await self._until_done(self._require_alone)
-        # The shortest queues move first: their senders wait.
+        # Senders must wait until their queue has moved, so move the shortest queues first.
         names = sorted(self._batches, key=lambda name: self._batches[name])
         unfinished = asyncio.create_task(self._until_done(self._payloads.move_unfinished))
         try:
@@ -163,7 +167,7 @@ class MoveToJournal:
         await self._finish()
 
     async def _finish(self) -> None:
-        """Remove from the cluster what holds no messages, and leave its queues."""
+        """Remove the cluster's exchanges and unneeded chunks, and mark its queues as leftovers."""
         if self._progress.finishing:
             return
         for spec in self._shared.exchanges:
@@ -192,7 +196,7 @@ class MoveToJournal:
                 tasks.create_task(do_some())
 
     async def _until_done(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Retry `work` until the cluster lets it succeed, or the server stops."""
+        """Retry `work` after each refusal, until it succeeds or the server stops."""
         while not self._stopping:
             try:
                 await work()
@@ -211,11 +215,11 @@ class MoveToJournal:
             self._target.arrivals.done(name)
 
     async def _read_expired(self) -> None:
-        """Store expiring messages, until none has arrived for a while.
+        """Move the messages of the queues `EXPIRED` and `DUE`, until none has arrived for a while.
 
-        RabbitMQ takes expired messages out of their queue together, and moves them one by one.
-        Messages that it has not moved yet would stay behind. The messages of a lost connection are
-        requeued during this wait, too.
+        RabbitMQ removes expired messages from their queue all at once, but forwards them one by
+        one. Without this wait, the messages that it has not forwarded yet would be left behind. The
+        wait also gives RabbitMQ time to requeue the messages of a lost connection.
         """
         loop = asyncio.get_running_loop()
         since = loop.time()
@@ -232,7 +236,7 @@ class MoveToJournal:
 
     async def _empty_again(self, name: str) -> None:
         """Read a queue until nothing comes out of it any more."""
-        # A server that was started meanwhile holds messages, which would stay behind.
+        # A server that was started meanwhile could hold messages, which would then be left behind.
         await self._require_alone()
         while await self._empty(name):
             pass
@@ -240,7 +244,7 @@ class MoveToJournal:
             self._batches[name] = 0
 
     async def _empty(self, name: str) -> int:
-        """Store all that is in a queue; return the number of RabbitMQ messages."""
+        """Move all messages of a RabbitMQ queue to the journal, and return their number."""
         count = 0
         try:
             async with self._source.reading(name) as reading:
@@ -256,12 +260,12 @@ class MoveToJournal:
                     self._count_out(name, found)
                     self._target.arrivals.arrived(name, len(found))
                 self._batches[name] = max(0, self._batches[name] - reading.old_marks)
-        except NotFound:  # somebody has deleted it in RabbitMQ
+        except NotFound:  # somebody has deleted the queue in RabbitMQ
             self._batches[name] = 0
         return count
 
     def _count_out(self, name: str, found: list[DeliveredMessage]) -> None:
-        """Count messages that have left RabbitMQ, in the queue where they were counted at first."""
+        """Subtract moved messages from the count of the queue in which they were first counted."""
         for message in found:
             counted = name
             if name in _LAST and not self._batches[name]:
@@ -277,7 +281,8 @@ class MoveToJournal:
                 await self._source.set_aside(message)
                 continue
             if is_foreign(bytes.fromhex(state.id)):
-                # Raises before anything is stored, or each start would store the others again.
+                # Raise now if the 1.x extension is missing, before anything is stored. Otherwise
+                # each start would store the other messages again.
                 foreign_kind()
             batch = MovedBatch(
                 messages.stored_fields(state, len(message.body)),
@@ -297,6 +302,7 @@ class MoveToJournal:
                 self._progress.moved += sum(each.live.bit_count() for each in some)
 
     async def _declare_again(self, queue: str) -> None:
-        """Declare a queue that was deleted here, since the cluster still has messages for it."""
+        """Redeclare a queue that was deleted here, because the cluster still has messages
+        for it."""
         known = [spec for spec in self._shared.queues if spec.name == queue]
         await self._target.incoming.declare(known)

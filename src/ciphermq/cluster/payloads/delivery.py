@@ -23,13 +23,13 @@ from ciphermq.server.engine.interface import Sealed
 _COUNT_INTERVAL: Final = 5.0
 """Seconds between two counts of the stored payloads."""
 _CLEAN_INTERVAL: Final = 60.0
-"""Seconds between two clean-ups, unless this server causes one earlier."""
+"""Seconds between two clean-ups, unless an event at this server triggers one earlier."""
 
 _log = get_logger("engine")
 
 
 class PayloadDelivery:
-    """The payloads whose manifests are in RabbitMQ."""
+    """Serves and cleans up the payloads whose manifests are in RabbitMQ."""
 
     def __init__(
         self,
@@ -40,8 +40,11 @@ class PayloadDelivery:
         until_done: Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]],
         track: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
-        """`until_done` retries something until PostgreSQL lets it succeed. `track` starts something
-        that the engine's end waits for."""
+        """Connect to the engine's other parts.
+
+        `until_done` retries a function while PostgreSQL is unavailable. `track` starts a task that
+        the engine waits for when it stops.
+        """
         self._store = store
         self._broker = broker
         self._delivered = delivered
@@ -56,7 +59,7 @@ class PayloadDelivery:
     # --- receiving ----------------------------------------------------------------------------
 
     async def read(self, owner: object, tag: int, number: int) -> Sealed:
-        """Return a chunk of the payload of an unacked manifest."""
+        """Return a chunk of the payload whose manifest is the unacked delivery `tag`."""
         batch = self._broker.reading(owner, tag, self._clock.steady()).batch
         name = _name(batch)
         sealed = await available(self._store.read(name, number))
@@ -66,17 +69,18 @@ class PayloadDelivery:
         if found is None or found.state == PayloadState.DELETED:
             raise rules.no_payload()
         if found.state == PayloadState.ENDED:
-            # RabbitMQ has delivered it again, since a server or a connection was lost.
+            # The manifest was acknowledged before. RabbitMQ has redelivered it because a server or
+            # a connection was lost, so acknowledge it again.
             with suppress(Refused):
                 self._broker.ack(owner, tag, None, self._clock.steady())
             raise Unavailable("the message was acknowledged before, and does not come again")
         raise rules.no_such_chunk(found.chunks, number)
 
     def is_duplicate(self, entry: QueueEntry) -> bool:
-        """Whether a manifest duplicates one that the same client holds already.
+        """Return whether a manifest duplicates one that is already in the same reader's queue.
 
-        Its sender has published it again, since it has heard no answer. One of the two is enough,
-        so this one is acknowledged.
+        That happens when a sender got no answer and published the manifest again. One copy is
+        enough, so the duplicate is acknowledged here.
         """
         batch, origin = entry.batch, self._delivered.origin(entry.batch)
         if not naming.may_be_manifest(batch.id) or origin is None:
@@ -95,7 +99,8 @@ class PayloadDelivery:
         channel = origin.reader.channel
 
         async def settle() -> None:
-            with suppress(Unavailable):  # the server stops, and RabbitMQ delivers it again
+            # The server is stopping, so RabbitMQ will redeliver the manifest.
+            with suppress(Unavailable):
                 await self._leave(_name(batch), (origin.queue, origin.state.placed_ms))
                 if origin.reader.channel is channel:
                     origin.reader.ack(origin.tag)
@@ -103,7 +108,7 @@ class PayloadDelivery:
         self._track(settle())
 
     async def moved(self, entry: QueueEntry, queue: str, state: BatchState) -> None:
-        """Note that RabbitMQ now holds a message in another queue, or again in the same queue."""
+        """Record that a possible manifest was republished, to another queue or to the same one."""
         batch = entry.batch
         if batch.count > 1 or not naming.may_be_manifest(batch.id):
             return
@@ -112,22 +117,25 @@ class PayloadDelivery:
             return
         before = (origin.queue, origin.state.placed_ms)
         if place == before:
-            # Still there: only this copy of the message goes.
+            # The manifest has the same place as before. So only acknowledge the original, without
+            # settling the place.
             self._delivered.disown(batch.seq)
             origin.reader.ack(origin.tag)
         else:
-            # The batch leaves its old place when all copies are made, of which others may be late.
+            # Only add the new place. The old place is settled once all copies are published, and
+            # other copies may still be pending.
             await self._note(lambda: self._store.place(_name(batch), [place]))
 
     async def redriven(self, state: BatchState, before: str, queue: str, at_ms: int) -> None:
-        """Note that a dead letter is in its queue again, at `at_ms`."""
+        """Record that a dead letter moved from the queue `before` to `queue`, if it may be a
+        manifest."""
         batch = int(state.id, 16)
         if state.messages == 1 and naming.may_be_manifest(batch):
             name = naming.queue_of(state.sender, naming.payload_of_manifest(batch))
             await self._leave(name, (before, state.placed_ms), (queue, at_ms))
 
     async def purged(self, states: list[BatchState], queue: str) -> None:
-        """Note that messages are removed from a queue."""
+        """Record that the manifests among `states` are being removed from a queue."""
         for state in states:
             batch = int(state.id, 16)
             if state.messages == 1 and naming.may_be_manifest(batch):
@@ -146,7 +154,7 @@ class PayloadDelivery:
         self._wake.set()
 
     async def _note(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Retry `work` until the database lets it succeed, even if its disk is full."""
+        """Retry `work` until it succeeds, even while the database's disk is full."""
 
         async def attempt() -> None:
             try:
@@ -157,17 +165,17 @@ class PayloadDelivery:
         await self._until_done(attempt)
 
     async def has_manifest(self, queue: str) -> bool:
-        """Whether a queue contains a manifest."""
+        """Return whether a queue contains a manifest."""
         return await available(self._store.has_manifest(queue))
 
     # --- cleaning up --------------------------------------------------------------------------
 
     def clean_soon(self) -> None:
-        """Delete what nobody needs any more: a queue is gone, perhaps."""
+        """Trigger a clean-up of unneeded chunks, for example after a queue was deleted."""
         self._wake.set()
 
     async def watch(self) -> None:
-        """Delete what nobody needs, and count the rest, for ever."""
+        """Regularly delete unneeded chunks and count the stored payloads, until cancelled."""
         loop = asyncio.get_running_loop()
         clean_at, logged = loop.time(), False
         while True:
@@ -179,7 +187,7 @@ class PayloadDelivery:
                 self._totals = await available(self._store.totals())
                 logged = False
             except Refused as error:
-                if not logged:  # once: it can take hours
+                if not logged:  # log only once, because this can go on for hours
                     _log.warning("large payloads can't be cleaned up now", reason=str(error))
                 logged = True
             with suppress(TimeoutError):
@@ -198,7 +206,7 @@ class PayloadDelivery:
         await available(self._store.clean(clock.time_of_day(), before))
 
     def counts(self) -> dict[str, int]:
-        """Return the counts for the status, a moment old."""
+        """Return the payload counts for the status. They may be a few seconds old."""
         count, size = self._totals
         return {
             "payloads": count,

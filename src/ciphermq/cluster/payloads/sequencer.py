@@ -26,12 +26,13 @@ class PublishSequencer:
     """Runs the publishes of each key one after the other."""
 
     def __init__(self, publisher: ConfirmedPublisher) -> None:
-        """`publisher`: counts the bytes that wait."""
+        """Start with no publishes. Waiting bytes are counted in the
+        `publisher`'s `pending_bytes`."""
         self._publisher = publisher
         self._sequences: dict[str, _Sequence] = {}
 
     def __contains__(self, key: str) -> bool:
-        """Whether any publish waits with this key."""
+        """Return whether any publish with this key is waiting or running."""
         return key in self._sequences
 
     def submit(
@@ -40,8 +41,10 @@ class PublishSequencer:
         publish: PublishRequest,
         work: Callable[[PublishRequest], Awaitable[Awaitable[Published]]],
     ) -> asyncio.Task[Published]:
-        """Run `work` after the earlier publishes with this key. Later ones wait for `work`, but not
-        for the awaitable that it returns."""
+        """Run `work` after the earlier publishes with the same key.
+
+        Later publishes wait for `work` itself, but not for the awaitable that it returns.
+        """
         sequence = self._sequences.setdefault(key, _Sequence())
         sequence.waiting += 1
         size = len(publish.sealed)
@@ -70,7 +73,8 @@ class PublishSequencer:
                     raise
         finally:
             sequence.waiting -= 1
-            # Not at once: publishes that arrive before a refusal is answered must fail, too.
+            # Forget the sequence only in the next loop iteration. Publishes that arrive before a
+            # refusal has been answered must fail too.
             asyncio.get_running_loop().call_soon(self._forget, key, sequence)
 
     def _forget(self, key: str, sequence: _Sequence) -> None:
@@ -79,5 +83,5 @@ class PublishSequencer:
 
 
 async def done(published: Published) -> Published:
-    """Return the result of a publish that waits for nothing more."""
+    """Wrap the result of a finished publish in an awaitable."""
     return published

@@ -1,4 +1,4 @@
-"""Takes payloads from their senders: the chunks, and the manifests."""
+"""Receives large payloads from their senders: first the chunks, then the manifest."""
 
 from __future__ import annotations
 
@@ -49,7 +49,8 @@ class PayloadUploads:
         clock: BrokerClock,
         on_delete: Callable[[], None],
     ) -> None:
-        """`on_delete` is called when there are chunks that nobody needs."""
+        """Connect to the engine's other parts. `on_delete` is called when chunks
+        become unneeded."""
         self._store = shared.payloads
         self._v1 = v1
         self._broker = broker
@@ -59,9 +60,10 @@ class PayloadUploads:
         self._clock = clock.time_of_day
         self._on_delete = on_delete
         self._sequencer = PublishSequencer(publisher)
-        """Orders messages by client, and chunks by queue."""
+        """Keeps each client's messages in order, and each payload's chunks."""
         self._manifests: dict[str, asyncio.Task[Published]] = {}
-        """The manifests in flight to RabbitMQ, by the queue for their chunks."""
+        """The manifests that are being published to RabbitMQ, by the name of their payload's chunk
+        queue."""
 
     # --- queues for chunks --------------------------------------------------------------------
 
@@ -85,10 +87,11 @@ class PayloadUploads:
         return _info(await available(self._store.declare(name, self._clock())), client)
 
     async def begun(self, prefix: str) -> list[QueueInfo]:
-        """Return the payloads whose queues' names begin so.
+        """Return the payloads whose chunk queues' names begin with `prefix`.
 
-        Without the database, only the look-up of one payload fails, and a listing has none. Clients
-        list queues to find any queue's properties, as Celery does at each declaration.
+        If the database is unavailable, looking up one payload fails, but a wider listing only omits
+        the payloads. That listing must keep working, because clients use it to find any queue's
+        properties, as Celery does at each declaration.
         """
         if (exact := naming.parse_queue(prefix)) is not None:
             found = await available(self._store.find(prefix))
@@ -139,7 +142,8 @@ class PayloadUploads:
         stored = await available(
             self._store.store(
                 name,
-                # Any other batch has a huge number, and is never the next chunk.
+                # A batch that is not a chunk of this payload gets a huge number, so it is never
+                # accepted as the next chunk.
                 number,
                 publish.sealed,
                 self._clock(),
@@ -149,7 +153,7 @@ class PayloadUploads:
         if not stored:
             found = await available(self._store.find(name))
             if found is None or found.state == PayloadState.DELETED:
-                self._broker.targets(publish.header)  # says that there is no such queue
+                self._broker.targets(publish.header)  # raises the usual error for a missing queue
                 raise NotFound(f"there is no queue {name!r}")
             if found.state == PayloadState.MOVING:
                 raise _moving(name)
@@ -185,7 +189,8 @@ class PayloadUploads:
                 raise Unavailable("the payload was deleted while its message was published")
         if found.state != PayloadState.OPEN:
             return done(Published(duplicate=True, queues=0))
-        # Exactly to these queues: another would not keep the payload.
+        # Publish to exactly the recorded queues. A copy in any other queue would not keep the
+        # payload from being deleted.
         task = asyncio.get_running_loop().create_task(
             self._confirm(name, self._ingress.publish(publish, names))
         )
@@ -201,14 +206,15 @@ class PayloadUploads:
         return Published(duplicate=True, queues=0)
 
     async def _confirm(self, name: str, sending: Awaitable[Published]) -> Published:
-        """Note that RabbitMQ has stored the message, before its sender gets the confirm."""
+        """Await RabbitMQ's confirm, and record it in PostgreSQL before the sender is told."""
         try:
             published = await sending
-        except ConflictingDuplicate:  # stored already, sealed by another process of the sender
+        # Another process of the sender has already stored the manifest.
+        except ConflictingDuplicate:
             await self._note_stored(name)
             raise
         except (NotFound, QueueFull, ResourceLimit, Unroutable) as error:
-            if not error.maybe_stored:  # otherwise a receiver may need the chunks
+            if not error.maybe_stored:  # if it may be stored, a receiver may need the chunks
                 await available(self._store.manifest_refused(name))
             raise
         await self._note_stored(name)

@@ -27,7 +27,7 @@ _log = get_logger("engine")
 
 
 class V1Publishes:
-    """The messages of 1.x that clients publish to this server."""
+    """Publishes the 1.x messages that clients send to this server, without duplicates."""
 
     def __init__(
         self,
@@ -37,7 +37,10 @@ class V1Publishes:
         clock: Callable[[], int],
         window_ms: int,
     ) -> None:
-        """`publish` sends a message to RabbitMQ. `window_ms` is the deduplication window."""
+        """Prepare to publish.
+
+        `publish` sends a message to RabbitMQ, and `window_ms` is the deduplication window.
+        """
         self._store = store
         self._publish_new = publish
         self._turns = PublishSequencer(publisher)
@@ -49,7 +52,7 @@ class V1Publishes:
         self._cool_down_until = self._next_prune = 0.0
 
     def publish(self, publish: PublishRequest) -> asyncio.Task[Published]:
-        """Publish a message, in the order of the calls for each client."""
+        """Publish a message unless it is a duplicate. Each client's messages keep their order."""
         key = (publish.client, publish.header.batch_id)
         known = self._lookups.get(key)
         if known is None:
@@ -58,7 +61,8 @@ class V1Publishes:
         return self._turns.submit(publish.client, publish, partial(self._publish, known))
 
     def _start(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
-        """Start `work` unless it runs: a running task also handles what is added meanwhile."""
+        """Start `work` unless it is already running. A running task also handles newly
+        added items."""
 
         async def run() -> None:
             try:

@@ -20,14 +20,15 @@ class V1Resends:
         clock: Callable[[], int],
         wake: Callable[[], None],
     ) -> None:
-        """`wake` starts a round of deliveries."""
+        """Connect to the engine's other parts. `wake` starts a round of deliveries."""
         self._broker = broker
         self._notices = notices
         self._clock = clock
         self._wake = wake
 
     def request(self, client: str, batch_id: bytes) -> bool:
-        """Deliver a client's message again; return false if other servers are asked for it."""
+        """Redeliver a client's message. Return False if it is not here, and other servers were
+        asked."""
         try:
             self._broker.requeue(client, batch_id, self._clock())
         except NotFound:

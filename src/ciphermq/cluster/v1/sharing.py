@@ -1,7 +1,7 @@
 """Requeues the sealed messages that clients of 1.x can't take.
 
-RabbitMQ gives each reader of a queue whatever comes next. A reader whose clients speak 1.x also
-gets sealed messages, for which another client may wait.
+RabbitMQ gives each reader of a queue whatever message comes next. So a reader whose consumers speak
+only 1.x also gets sealed messages, which another client may be waiting for.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ async def share_sealed(
     is_shared: Callable[[QueueReader], bool],
     requeue_sealed: Callable[[QueueReader], Awaitable[None]],
 ) -> None:
-    """Periodically requeue the sealed messages of 1.x-only readers whose queue others read."""
+    """Regularly requeue the sealed messages of 1.x-only readers, if other clients share
+    the queue."""
     while True:
         await asyncio.sleep(_INTERVAL)
         for reader in readers:
             if not reader.queue.consumers.only_foreign:
                 continue
-            reader.adjust()  # raise the prefetch, so that these messages don't block others
+            reader.adjust()  # raise the prefetch, so that sealed messages don't block 1.x messages
             if reader.queue.messages > reader.queue.foreign_messages and is_shared(reader):
                 try:
                     await requeue_sealed(reader)

@@ -32,7 +32,8 @@ class ClusterV1:
         return self._publishes.publish(publish)
 
     def resend(self, client: str, batch_id: bytes) -> bool:
-        """Deliver a client's message again; return False if other servers are asked for it."""
+        """Redeliver a client's message. Return False if it is not here, and other servers were
+        asked."""
         return self._resends.request(client, batch_id)
 
     def on_notice(self, notice: str) -> None:
