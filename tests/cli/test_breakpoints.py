@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import termios
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -75,6 +76,20 @@ def test_no_timeout_counts_under_run(request, tmp_path: Path, kind: str, seconds
             run.type("p order")
             run.expect("{'id': 2}", WAIT)  # and not the first order again
     assert " warning " not in run.output
+
+
+def test_ctrl_c_at_the_prompt_leaves_the_terminal_usable(tmp_path: Path) -> None:
+    (tmp_path / "billing.py").write_text(PLAIN.format(name="billing"))
+    with TemporaryBroker() as broker:
+        words = ("run", "billing", "--identity", broker.identity("billing"), "--url", broker.url)
+        broker.run(shop := Service("shop", database="unused.db"), database=tmp_path / "shop.db")
+        with Terminal(*words, cwd=tmp_path) as run:
+            run.expect(READY, WAIT)
+            place(shop, 1)
+            stay_at_the_prompt(run, 1)
+            os.write(run._ours, b"\x03")
+            assert run.wait(WAIT) == 0
+            assert termios.tcgetattr(run._ours)[3] & termios.ECHO
 
 
 @contextmanager

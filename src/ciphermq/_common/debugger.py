@@ -10,10 +10,11 @@ from __future__ import annotations
 import gc
 import math
 import sys
+import termios
 import threading
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Final
 
@@ -26,7 +27,7 @@ _STOPPING_FUNCTIONS: Final = {
     # The base of pdb, ipdb, PuDB and most other debuggers for a terminal.
     "bdb": ("user_line", "user_call", "user_return", "user_exception", "user_opcode"),
     # The debugger of VS Code and PyCharm.
-    "pydevd": ("do_wait_suspend",),
+    "_pydevd_bundle": ("do_wait_suspend",),
 }
 """For each debugger's module, the functions in which a stopped thread waits."""
 
@@ -62,6 +63,9 @@ _watches: set[_Watch] = set()
 @contextmanager
 def watching() -> Iterator[None]:
     """Look for a debugger's stops during the block, so that `resumed_at` can report them."""
+    terminal = None
+    with suppress(termios.error):  # standard input is no terminal
+        terminal = termios.tcgetattr(0)
     watch = _Watch()
     watch.start()
     _watches.add(watch)
@@ -70,6 +74,12 @@ def watching() -> Iterator[None]:
     finally:
         _watches.remove(watch)
         watch.ended.set()
+        watch.join()
+        # pdb's line editor turns the terminal's echo off. After a Ctrl-C at its prompt, the process
+        # exits before pdb's thread can turn the echo on again.
+        if terminal is not None and _has_stopped_a_thread():
+            with suppress(termios.error):
+                termios.tcsetattr(0, termios.TCSANOW, terminal)
 
 
 def resumed_at() -> float:
