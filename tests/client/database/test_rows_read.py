@@ -6,20 +6,32 @@ statement has read. So a new statement is judged without being listed here.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
+import threading
 from contextlib import ExitStack, closing
 
 import psycopg
 import pytest
 
 from ciphermq import Receipts
+from ciphermq._common.clock import now_ms
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import query
-from ciphermq.client.outbox import capacity
+from ciphermq.client.outbox import capacity, outcomes
+from ciphermq.client.outbox.base import store_of
+from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.client.outbox.postgres import old_snapshots
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES, PostgresRelayDatabase
-from ciphermq.client.outbox.relay import overdue, relay, relay_keys, relay_receipts
+from ciphermq.client.outbox.relay import (
+    monitoring,
+    overdue,
+    relay,
+    relay_keys,
+    relay_receipts,
+    row_reader,
+)
 from ciphermq.testing import TemporaryBroker
 from support.databases import Database, url_of
 from support.outboxes import AnyOutbox
@@ -213,6 +225,108 @@ def test_no_statement_for_a_message_or_a_poll_reads_a_backlog(explaining, monkey
                         text = re.sub(r"\d{4,}", "N", plan["Query Text"])
                         found.setdefault(text, {})[f"statistics {statistics}, {mode}"] = excess
     assert not found, json.dumps(found, indent=2)
+
+
+SUBSCRIBERS = ["billing", *(f"absent{number}" for number in range(31))]
+WEEK_MS = 7 * 86_400_000
+BOOKINGS = 1000
+"""A week's messages. Each has a copy for each subscriber, and one in 30 was rejected."""
+
+WEEK = f"""
+    SET LOCAL auto_explain.log_min_duration = -1;
+    CREATE TEMPORARY TABLE week ON COMMIT DROP AS
+        SELECT n, route, at_ms, int8send(at_ms) || int8send(n) AS id, (n % 30 > 0)::int AS done,
+            int8send(at_ms) || int8send(route) AS receipt, int8send(n / 6) AS data_key
+        FROM generate_series({{first}}::bigint, {{last}}) n, generate_series(1::bigint, 32) route,
+            LATERAL (SELECT {{began}} + n * {WEEK_MS // BOOKINGS} AS at_ms) t ORDER BY n;
+    INSERT INTO ciphermq_outbox_order SELECT route, n, 2, id, receipt FROM week;
+    INSERT INTO ciphermq_outbox_outcome (at_ms, done, id, bits, receipt)
+        SELECT at_ms, done, id, '\\x01', receipt FROM week;
+    INSERT INTO ciphermq_outbox_receipt SELECT receipt, at_ms, '' FROM week;
+    INSERT INTO ciphermq_outbox_kept (added, at_ms, route, expires_ms, due_ms, first_number, count,
+        receipts, id, data_key, body)
+        SELECT n, at_ms, route, 0, 0, 0, 1, 1, id, data_key, '' FROM week;
+    INSERT INTO ciphermq_outbox_kept_key SELECT DISTINCT data_key, ''::bytea FROM week
+        ON CONFLICT DO NOTHING;
+    INSERT INTO ciphermq_outbox_rejected (id, route, receipt, rejected_ms, at_ms)
+        SELECT id, route, receipt, at_ms, at_ms FROM week WHERE done = 0;
+    INSERT INTO ciphermq_outbox_failed (route, at_ms, count, code, detail, id)
+        SELECT route, 0, 0, 'holds-key', '', id FROM week WHERE n = 30 AND route = 1;
+"""
+
+
+@pytest.mark.parametrize("statistics", ["four hours old", *STATISTICS])
+async def test_no_periodic_statement_reads_a_weeks_messages(
+    explaining, deployment, monkeypatch, statistics
+):
+    """These are the operations of a relay's start, of its minute and hour, and of a scrape."""
+    monkeypatch.setattr(monitoring, "_COUNT_INTERVAL", 0)
+    database, began = explaining, now_ms() - WEEK_MS
+    with ExitStack() as stack:
+        identity = deployment.load("alice")
+        store = store_of(AnyOutbox(stack, database.url, identity).outbox)
+        database.execute("VACUUM ANALYZE")
+        database.execute(WEEK.format(first=1, last=BOOKINGS, began=began))
+        four_hours = BOOKINGS // 42
+        if statistics == "four hours old":
+            database.execute("ANALYZE")
+            later = WEEK.format(first=BOOKINGS + 1, last=BOOKINGS + four_hours, began=began)
+            database.execute(later)
+        else:
+            database.execute(STATISTICS[statistics])
+        monitor = monitoring.RelayMonitor(store)
+        await monitor.metrics()  # only the first scrape counts the rejected messages
+
+        def prune(bookings):
+            return outcomes.prune(began + bookings * (WEEK_MS // BOOKINGS) + 1)
+
+        for bookings in range(9, 30, 10):
+            await asyncio.to_thread(store.write, prune(bookings))
+        log = stack.enter_context((database.server.directory / "server.log").open())
+        log.read()
+        for operation in (
+            prune(31),
+            overdue.reset_future_times(now_ms() + WEEK_MS),
+            row_reader._used_keys(now_ms()),
+            key_holds.find_ended(0),
+            key_order.ended_unnoticed(b""),
+        ):
+            await asyncio.to_thread(store.write, operation)
+        assert b"ciphermq_outbox_rejected_messages 0" not in await monitor.metrics()
+        await monitor.close()
+        plans = list(plans_in(log.read()))
+    found = {plan["Query Text"]: excess for plan in plans for excess in faults(plan)}
+    assert not found, json.dumps(found, indent=2)
+    assert database.rows("SELECT min(place) FROM ciphermq_outbox_order") == [(30,)]
+    assert database.rows("SELECT count(*) FROM ciphermq_outbox_order WHERE place < 32") == [(1,)]
+
+
+def rows_read(node, table):
+    own = node["Actual Loops"] * (node["Actual Rows"] + node.get("Rows Removed by Filter", 0))
+    is_scan = node["Node Type"].endswith("Scan") and node.get("Relation Name") == table
+    return own * is_scan + sum(rows_read(child, table) for child in node.get("Plans", ()))
+
+
+def test_a_receipt_searches_only_the_key_of_its_own_subscriber(explaining, monkeypatch):
+    monkeypatch.setattr(relay_keys, "OUTBOX_KEY_CHECK", 1e5)
+    database, bookings = explaining, 5
+    service, may_handle = billing_service(), threading.Event()
+
+    @service.handler(senders="billing", topic="orders")
+    def handle(order: Order, db):
+        assert may_handle.wait(60)
+
+    with TemporaryBroker() as broker, (database.server.directory / "server.log").open() as log:
+        broker.run(service, database=database.url)
+        database.execute(WEEK.format(first=1, last=200, began=now_ms()))
+        sent = place(service, *range(bookings), to=SUBSCRIBERS, topic="orders", key="a")
+        until(lambda: not database.rows("SELECT FROM ciphermq_outbox_order WHERE state = 0"))
+        log.read()
+        may_handle.set()
+        until(lambda: "billing" not in service.state(sent[-1]).owing)
+        plans = [plan["Plan"] for plan in plans_in(log.read())]
+    read = sum(rows_read(plan, "ciphermq_outbox_order") for plan in plans)
+    assert bookings <= read < bookings * len(SUBSCRIBERS) / 4
 
 
 def test_a_read_outside_a_transaction_is_not_compiled(database):

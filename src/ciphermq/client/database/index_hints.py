@@ -14,7 +14,8 @@ _EXPENSIVE: Final = "0 IN (SELECT count(*) FROM pg_catalog.generate_series(1, 40
 """It costs 50,000: half of the default `jit_above_cost`, in case the index was dropped."""
 
 _HINT: Final = re.compile(
-    rf" AND \([^()]+ OR {re.escape(_EXPENSIVE)}\)| AND /\* hint \*/ [\w.]+ = ANY \([^()]+\)"
+    rf" AND \([^()]+ OR {re.escape(_EXPENSIVE)}\)"
+    r"| AND /\* hint \*/ [\w.]+ = ANY \((?:[^()]|\([^()]+\))+\)"
 )
 
 
@@ -39,6 +40,23 @@ def and_among(column: str, array: str) -> str:
     The join alone may begin with a table that seems empty, and read all of it.
     """
     return f" AND /* hint */ {column} = ANY ({array})"
+
+
+def of_hidden_length(array: str, element: str) -> str:
+    """The parameter `array`, for `and_among`, in a form that the planner takes for a short array.
+
+    Without statistics, a few hundred elements would seem to match the whole table.
+    """
+    return f"(SELECT {array}::{element}[])::{element}[]"
+
+
+def in_range(column: str, *, above: str = str(-(1 << 62)), below: str = str(1 << 62)) -> str:
+    """The condition that an indexed `column` lies between two numbers, for a search in its index.
+
+    The planner expects many rows beyond a single bound if its statistics are old or missing, and
+    then reads the whole table. It expects few rows between two bounds that are hidden from it.
+    """
+    return f"{column} > (SELECT {above}) AND {column} < (SELECT {below})"
 
 
 def first_rows(select: str, order: str, count: int) -> str:

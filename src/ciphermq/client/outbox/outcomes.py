@@ -15,7 +15,7 @@ import msgspec
 
 from ciphermq._common import clock, limits
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.index_hints import and_among
+from ciphermq.client.database.index_hints import and_among, in_range
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import marks, rejected_messages, revoked_readers
 from ciphermq.client.outbox.order import key_holds, key_order
@@ -646,8 +646,9 @@ def state(message_id: str) -> Operation[MessageState]:
 def prune(before_ms: int) -> Operation[bool]:
     """Delete some receipts from before that time, and the payloads that were kept with them.
     Returns whether none is left."""
+    expired = in_range("at_ms", below="$1::bigint")
     rows = yield Sql(
-        "SELECT at_ms FROM ciphermq_outbox_outcome WHERE at_ms < $1::bigint"
+        f"SELECT at_ms FROM ciphermq_outbox_outcome WHERE {expired}"
         f" ORDER BY at_ms LIMIT 1 OFFSET {_PRUNED_TOGETHER}",
         before_ms,
     )
@@ -661,7 +662,7 @@ def prune(before_ms: int) -> Operation[bool]:
     if tables:
         yield from key_order.prune(until_ms)
     for table in ("ciphermq_outbox_outcome", "ciphermq_outbox_receipt", *tables):
-        yield Sql(f"DELETE FROM {table} WHERE at_ms < $1::bigint", until_ms)
+        yield Sql(f"DELETE FROM {table} WHERE {expired}", until_ms)
     if before_ms > ((yield from marks.read(marks.PRUNED)) or 0):
         yield from marks.store(marks.PRUNED, before_ms)
     return not rows

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ciphermq.client.database.index_hints import and_among
+from ciphermq.client.database.index_hints import and_among, in_range
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import marks
 from ciphermq.client.outbox.order import key_holds, key_order
@@ -167,26 +167,25 @@ def holding(now_ms: int) -> Operation[dict[bytes, Bitmap]]:
 def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Operation[None]:
     """Give a new time to the rejections from before that time which hold their keys, to their
     receipts, and to their rows in `tables`. Then no relay deletes them for another `keep`."""
+    expired = in_range("at_ms", below="$1::bigint")
     rows = yield Sql(
-        "SELECT id, receipt FROM ciphermq_outbox_outcome o WHERE at_ms < $1::bigint AND done = 0"
+        f"SELECT id FROM ciphermq_outbox_outcome o WHERE {expired} AND done = 0"
         " AND length(bits) > 0 AND (SELECT count(*) FROM ciphermq_outbox_failed f"
         f" WHERE f.id = o.id AND {key_holds.IS_HOLD}) > 0",
         before_ms,
     )
     renew = f"AS r SET at_ms = {max(before_ms, now_ms):d} WHERE id = ANY ($1::bytea[])"
-    for some in key_order.pages(rows):
-        bases = [base for base, _ in some]
+    for bases in key_order.pages(sorted({base for (base,) in rows})):
         yield from together(
             Sql(f"UPDATE ciphermq_outbox_outcome {renew} AND done = 0", bases),
             *(Sql(f"UPDATE {it} {renew} AND {key_holds.has_hold('r')}", bases) for it in tables),
         )
         # Also those of other receivers' rejections, which were prolonged with these.
-        yield Sql(
-            f"UPDATE ciphermq_outbox_receipt SET at_ms = {max(before_ms, now_ms):d} WHERE id IN"
-            " (SELECT receipt FROM ciphermq_outbox_outcome"
-            " WHERE id = ANY ($1::bytea[]) AND done = 0)",
+        receipts = yield Sql(
+            "SELECT receipt FROM ciphermq_outbox_outcome WHERE id = ANY ($1::bytea[]) AND done = 0",
             bases,
         )
+        yield Sql(f"UPDATE ciphermq_outbox_receipt {renew}", list({each for (each,) in receipts}))
 
 
 # --- an operator --------------------------------------------------------------------------------

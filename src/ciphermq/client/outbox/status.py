@@ -46,8 +46,8 @@ class OutboxStatus(msgspec.Struct, frozen=True):
     stalled_for: float = 0.0
 
 
-def read_status(now_ms: int) -> Operation[OutboxStatus]:
-    """See `Outbox.status`."""
+def read_status(now_ms: int, rejected: int | None = None) -> Operation[OutboxStatus]:
+    """See `Outbox.status`. With `rejected`, the rejected messages are not counted again."""
     ((unsealed, owed, held, first_held, sealed, sealed_ms),) = yield Sql(
         "SELECT sum(CASE WHEN again_ms = 0 THEN count - settled END)::bigint,"
         " sum(CASE WHEN again_ms > 0 THEN count - settled END)::bigint,"
@@ -79,7 +79,8 @@ def read_status(now_ms: int) -> Operation[OutboxStatus]:
     waiting, age = (unsealed or 0) + (sealed or 0), (now_ms - min(times)) / 1000
     left_out = (yield from revoked_readers.read_missed()) if revoked_readers.CODE in failed else {}
     held_age = (yield from _age(first_held, now_ms)) if held else 0.0
-    rejected = yield from rejected_messages.count(now_ms)
+    if rejected is None:
+        rejected = yield from rejected_messages.count(now_ms)
     stalled_for = (yield from stalls.read_duration(sealed_ms, now_ms)) if waiting or held else 0.0
     return OutboxStatus(
         waiting,

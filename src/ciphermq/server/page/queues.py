@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Awaitable, Mapping
 from operator import attrgetter
 from typing import Any, Final, TypeVar
@@ -44,7 +45,10 @@ _SEALED: Final = (
     "content."
 )
 _REDRIVE: Final = PageAction(
-    "redrive", "Put back", "Put all dead letters of {} back into the queues they came from?"
+    "redrive",
+    "Put back",
+    "Put all dead letters of {} back into the queues they came from? That includes messages which "
+    "their senders have cancelled, unless they were dropped.",
 )
 _PURGE: Final = PageAction(
     "purge",
@@ -197,7 +201,8 @@ class QueueViews:
                 why = each.dead
                 row += [why.queue, why.reason, why.detail, why.at_ms] if why else [None] * 4
             rows.append(row)
-        elsewhere = f"`ciphermq peek {name} --all` lists them."  # a cluster's are in RabbitMQ
+        # A cluster's batches are in RabbitMQ.
+        elsewhere = f"`ciphermq peek {shlex.quote(name)} --all` lists them."
         return Table(
             "The oldest batches",
             [replace(column, sortable=False) for column in columns],

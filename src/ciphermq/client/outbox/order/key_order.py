@@ -26,7 +26,13 @@ from typing import Final, TypeVar
 from uuid import UUID
 
 from ciphermq._common import arguments
-from ciphermq.client.database.index_hints import and_among, first_rows, in_index
+from ciphermq.client.database.index_hints import (
+    and_among,
+    first_rows,
+    in_index,
+    in_range,
+    of_hidden_length,
+)
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import marks
 from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
@@ -74,10 +80,10 @@ PAGE: Final = 512
 """Entries in one statement."""
 
 _WAITING: Final = "ciphermq_outbox_waiting"
-_THESE: Final = (
+_LISTED: Final = (
     "(id, route) IN (SELECT * FROM unnest($1::bytea[], $2::bigint[]) AS t (its_id, its_route))"
-    + and_among("id", "$1::bytea[]")
 )
+_THESE: Final = _LISTED + and_among("id", "$1::bytea[]")
 
 
 def _rows_of(entry: str, table: str) -> str:
@@ -211,13 +217,19 @@ def admit(*, keeps: bool) -> Operation[bool]:
     return len(new) == PAGE
 
 
-def advance(bases: Sequence[bytes], *, keeps: bool) -> Operation[None]:
-    """Close the entries with these ids whose messages have ended, and release their keys' heads."""
+def advance(bases: Sequence[bytes], *, keeps: bool, routes: Iterable[int] = ()) -> Operation[None]:
+    """Close the entries with these ids whose messages have ended, and release their keys' heads.
+
+    Each subscriber of a topic has an entry with the message's id, and its own head. With `routes`,
+    only the entries of those routes are read.
+    """
+    listed = ", ".join(f"{route:d}" for route in routes)
+    of_routes = f" AND route IN ({listed})" if listed else ""
     kept = _KEPT_ROWS if keeps else "0"
     for some in pages(bases):
         rows = yield Sql(
             f"SELECT id, route, {is_pending('o')}, {kept}, {_HEAD_ROW} FROM {TABLE} o"
-            " WHERE id = ANY ($1::bytea[])",
+            f" WHERE id = ANY ($1::bytea[]){of_routes}",
             some,
         )
         ended: tuple[list[Entry], list[Entry]] = [], []
@@ -225,8 +237,8 @@ def advance(bases: Sequence[bytes], *, keeps: bool) -> Operation[None]:
             if not pending:
                 ended[bool(is_kept)].append((base, route))
         yield from together(
-            for_rows(f"DELETE FROM {TABLE} WHERE {_THESE}", ended[False]),
-            for_rows(f"UPDATE {TABLE} SET state = 2 WHERE {_THESE}", ended[True]),
+            for_rows(f"DELETE FROM {TABLE} WHERE {_THESE}{of_routes}", ended[False]),
+            for_rows(f"UPDATE {TABLE} SET state = 2 WHERE {_THESE}{of_routes}", ended[True]),
             for_any(
                 f"UPDATE {_WAITING} SET receipts = 1, again_ms = 0"
                 f" WHERE seq = ANY ($1::bigint[]) AND receipts = {HELD}",
@@ -357,12 +369,14 @@ def unstage(rows: Sequence[Entry]) -> Operation[None]:
 
 def prune(before_ms: int) -> Operation[None]:
     """Delete the ended entries whose kept payloads are about to be deleted."""
-    if (yield from has_table()):
-        yield Sql(
-            f"DELETE FROM {TABLE} WHERE state = 2 AND (id, route) IN"
-            f" (SELECT id, route FROM {kept_payloads.TABLE} WHERE at_ms < $1::bigint)",
-            before_ms,
-        )
+    if not (yield from has_table()):
+        return
+    # Two statements, since PostgreSQL may read a week's entries for a join.
+    expired = in_range("at_ms", below="$1::bigint")
+    rows = yield Sql(f"SELECT id, route FROM {kept_payloads.TABLE} WHERE {expired}", before_ms)
+    these = _LISTED + and_among("id", of_hidden_length("$1", "bytea"))
+    for some in pages(sorted(rows)):
+        yield from together(for_rows(f"DELETE FROM {TABLE} WHERE state = 2 AND {these}", some))
 
 
 def pages(items: Sequence[T]) -> Iterator[list[T]]:

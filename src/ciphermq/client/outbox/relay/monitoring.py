@@ -7,11 +7,12 @@ for that.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, Protocol
 
-from ciphermq._common import threads
+from ciphermq._common import clock, threads
 from ciphermq._common.clock import now_ms
 from ciphermq._common.http.metrics import Family, Values, render
 from ciphermq._common.http.probes import serving_probes
@@ -40,6 +41,10 @@ _COUNT_INTERVAL: Final = 1.0
 """Requests within this time share a count: the endpoint has no login."""
 _COUNT_TIMEOUT: Final = 3.0
 
+_REJECTED_PER_SECOND: Final = 5
+"""Counting a rejected message takes several look-ups, and they are kept for a week. So the more
+there are, the longer their count is reused: on average, scrapes read only this many a second."""
+
 
 class MonitoredRelay(Protocol):
     """What the monitor reads of a `Relay`."""
@@ -66,6 +71,8 @@ class RelayMonitor:
         self._thread = threads.Threads(1, "ciphermq outbox metrics")
         self._count: asyncio.Future[OutboxStatus | None] | None = None
         self._count_at = 0.0
+        self._rejected = 0
+        self._recount_rejected_at = -math.inf
 
     def why_not_ready(self) -> str | None:
         """None if the relay reaches its database and its broker, also as a standby."""
@@ -113,7 +120,13 @@ class RelayMonitor:
             if not self._opened:
                 self._database.open()
                 self._opened = True
-            return self._database.read(read_status(now_ms()))
+            now = clock.source.monotonic()
+            if now < self._recount_rejected_at:
+                return self._database.read(read_status(now_ms(), self._rejected))
+            status = self._database.read(read_status(now_ms()))
+            self._rejected = status.rejected
+            self._recount_rejected_at = now + status.rejected / _REJECTED_PER_SECOND
+            return status
         return None
 
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from ciphermq._common import limits
-from ciphermq.client.database.index_hints import as_filter, first_rows, in_index
+from ciphermq.client.database.index_hints import as_filter, first_rows, in_index, in_range
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import marks, rejected_messages
 from ciphermq.client.outbox.order import key_order
@@ -147,7 +147,6 @@ def reset_future_times(now_ms: int) -> Operation[None]:
         tables.append("kept")
     if (yield from rejected_messages.has_tables()):
         tables.append("rejected")
+    is_future = in_range("at_ms", above=f"{future_ms:d}")
     for table in tables:
-        yield Sql(
-            f"UPDATE ciphermq_outbox_{table} SET at_ms = {now_ms:d} WHERE at_ms > {future_ms:d}"
-        )
+        yield Sql(f"UPDATE ciphermq_outbox_{table} SET at_ms = {now_ms:d} WHERE {is_future}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from ciphermq._common import clock
@@ -70,10 +70,11 @@ class RelayKeys:
             routes = database.read(routes_where("again_ms = 0"))
         return routes
 
-    def answered(self, bases: Sequence[bytes]) -> Operation[None]:
-        """Receipts have named the messages with these ids."""
+    def answered(self, bases: Sequence[bytes], routes: Iterable[int] = ()) -> Operation[None]:
+        """Release the keys of the messages that receipts have named. With `routes`, the receipts
+        concern only the copies on those routes."""
         if self.has_table:
-            yield from key_order.advance(bases, keeps=self._keeps)
+            yield from key_order.advance(bases, keeps=self._keeps, routes=routes)
 
     def warn_if_unusable(self) -> None:
         """Log that rows stay held, if another role has added them. This may read all rows."""

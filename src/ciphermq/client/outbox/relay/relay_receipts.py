@@ -8,7 +8,7 @@ acked.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -24,7 +24,7 @@ from ciphermq.client.outbox import outcomes, rejected_messages
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.relay import overdue
 from ciphermq.client.outbox.relay.relay_operations import OutboxTables, RelayState
-from ciphermq.client.outbox.resending import Evidence, Receipts, ResendSchedule
+from ciphermq.client.outbox.resending import Destination, Evidence, Receipts, ResendSchedule
 from ciphermq.client.outbox.sqlite.sqlite_store import BULK_PAUSE
 from ciphermq.crypto import receipts
 from ciphermq.crypto.receipts import VerifiedReceipt
@@ -203,7 +203,7 @@ class ReceiptTracker:
                     receipt, self._tables.routes, now_ms(), keep=self._policy.keep_payloads
                 )
                 counts.append(count)
-            yield from self._tables.keys.answered(keyed)
+            yield from self._release_keys([receipt for receipt, _ in arrived])
 
         yield settle()
         del self._arrived[: len(arrived)], self.awaited_by_keys[: len(keyed)]
@@ -217,6 +217,16 @@ class ReceiptTracker:
                     settles=bool(count),
                     now=self._loop.time(),
                 )
+
+    def _release_keys(self, settled: list[VerifiedReceipt]) -> Operation[None]:
+        """Let the keys go on that waited for these receipts, and look at no other receiver's."""
+        by_destination: defaultdict[Destination, list[bytes]] = defaultdict(list)
+        for said, _, _ in settled:
+            bases = (each.base_id for each in said.ranges)
+            by_destination[said.queue, said.receiver] += filter(ids.is_keyed, bases)
+        for where, keyed in by_destination.items():
+            routes = self._tables.reader.destinations.get(where, ())
+            yield from self._tables.keys.answered(keyed, routes)
 
     async def review(self, is_held: Callable[[int], bool]) -> list[tuple[int, int, CipherMQError]]:
         """Have overdue messages sent again, if it is time to look. `is_held`: whether the broker

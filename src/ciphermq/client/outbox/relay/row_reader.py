@@ -142,8 +142,8 @@ class RowReader:
     ) -> None:
         """`routes` is filled here. `encrypted`: whether a row of plaintext is always refused, and
         not only while the Outbox has a data key."""
-        self.destinations: set[Destination] = set()
-        """The destinations of `routes`. Other threads may look one up."""
+        self.destinations: dict[Destination, frozenset[int]] = {}
+        """The numbers of the `routes` to each destination. Other threads may look one up."""
         self.skipped: dict[bytes, CipherMQError] = {}
         """The data keys of `foreign_rows`, each with the reason why it can't be opened."""
         self._search_at: dict[int, float] = {}
@@ -168,7 +168,8 @@ class RowReader:
         ):
             with suppress(UsageError):  # its rows don't verify
                 route = self._routes[found] = Route(to.split(","), exchange, key)
-                self.destinations.update(destinations(route))
+                for where in destinations(route):
+                    self.destinations[where] = self.destinations.get(where, frozenset()) | {found}
 
     def is_encrypted(self) -> bool:
         """Whether the Outbox was opened with an identity, or has a data key. This may block."""

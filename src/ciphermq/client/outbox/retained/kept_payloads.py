@@ -37,7 +37,11 @@ NOT_MIGRATED: Final = (
 )
 
 _COLUMNS: Final = "route, count, expires_ms, due_ms, first_number, id, data_key, body"
-_HAS_ROWS: Final = f"EXISTS (SELECT 1 FROM {TABLE} r WHERE r.data_key = k.id)"
+_HAS_ROWS: Final = (
+    f"coalesce((SELECT data_key FROM {TABLE} r WHERE r.data_key >= k.id ORDER BY data_key LIMIT 1)"
+    " = k.id, 1 = 0)"
+)
+"""With EXISTS, PostgreSQL may read a week's rows for each key."""
 
 USED_KEYS: Final = f"SELECT id, sealed FROM {KEY_TABLE} k WHERE {_HAS_ROWS}"
 
