@@ -58,6 +58,7 @@ class _Watch(UnstoppedThread):
 
 
 _watches: set[_Watch] = set()
+_pausing = threading.Lock()
 
 
 @contextmanager
@@ -100,8 +101,10 @@ def _has_stopped_a_thread() -> bool:
     }
     if not names:
         return False
-    frames = (frame for top in _top_frames() for frame, _ in traceback.walk_stack(top))
-    return any(frame.f_code.co_name in names and _is_in_debugger(frame) for frame in frames)
+    with _collector_paused():
+        tops = sys._current_frames().values()  # noqa: SLF001 - it is documented
+        frames = (frame for top in tops for frame, _ in traceback.walk_stack(top))
+        return any(frame.f_code.co_name in names and _is_in_debugger(frame) for frame in frames)
 
 
 def _is_in_debugger(frame: FrameType) -> bool:
@@ -111,14 +114,20 @@ def _is_in_debugger(frame: FrameType) -> bool:
     return module == "bdb" or "pydevd" in module or "pydevd" in frame.f_code.co_filename
 
 
-def _top_frames() -> list[FrameType]:
-    # Early releases of Python 3.11 can deadlock if the garbage collector starts inside
-    # `_current_frames`. Later versions never collect inside a C function.
-    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
-    if pauses_collector:
-        gc.disable()
-    try:
-        return list(sys._current_frames().values())  # noqa: SLF001 - it is documented
-    finally:
-        if pauses_collector:
-            gc.enable()
+@contextmanager
+def _collector_paused() -> Iterator[None]:
+    """Keep the garbage collector from starting in a block that reads other threads' frames.
+
+    Python 3.11 can collect while it makes the object for a frame. A finaliser may then let the
+    frame's thread return from that frame, and the interpreter crashes. Later versions never collect
+    at that point. The lock keeps one service's watch from ending the pause of another.
+    """
+    with _pausing:
+        pauses = sys.version_info < (3, 12) and gc.isenabled()
+        if pauses:
+            gc.disable()
+        try:
+            yield
+        finally:
+            if pauses:
+                gc.enable()
