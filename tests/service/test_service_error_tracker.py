@@ -1,4 +1,7 @@
-"""What Sentry's SDK uploads. It patches its whole process, so one program makes all the events."""
+"""What Sentry's SDK uploads. It patches its whole process, so one program makes all the events.
+
+The SDK has its default integrations. The locked version is SDK 3, and the lowest one is SDK 2.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from support.waiting import until
 pytestmark = pytest.mark.extended
 
 SERVICE = """
-import functools, logging, os, threading
+import functools, json, logging, os, threading
 import sentry_sdk
 import ciphermq
 from ciphermq._common import limits
@@ -29,6 +32,8 @@ from ciphermq.testing.services import wait_while
 
 class Printing(sentry_sdk.Transport):
     def capture_envelope(self, envelope):
+        with printing:
+            print(json.dumps(envelope.headers, default=str), flush=True)
         for item in envelope.items:
             with printing:
                 print(item.get_bytes().decode(), flush=True)
@@ -36,9 +41,7 @@ class Printing(sentry_sdk.Transport):
 printing = threading.Lock()
 limits.NACK_BACKOFF_INITIAL = 0.01
 sentry_sdk.init = functools.partial(
-    sentry_sdk.init,
-    dsn="http://key@127.0.0.1/1", transport=Printing, auto_enabling_integrations=False,
-    attach_stacktrace=True, add_full_stack=True,
+    sentry_sdk.init, dsn="http://key@127.0.0.1/1", transport=Printing, **OPTIONS
 )
 SET_UP
 service = ciphermq.Service("billing", database="billing.db")
@@ -129,6 +132,75 @@ with TemporaryBroker() as broker:
     for each in sent:
         wait_while(lambda: None if service.state(each).status == "rejected" else "waits", 120)
 """
+LIBRARIES = """
+import asyncio, http.server, subprocess, urllib.request
+import httpx, sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+class Accepting(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(204)
+        self.end_headers()
+    def log_message(self, *_):
+        pass
+
+if sentry_sdk.VERSION.startswith("2."):
+    sentry_sdk.init()
+web = http.server.HTTPServer(("127.0.0.1", 0), Accepting)
+threading.Thread(target=web.serve_forever, daemon=True).start()
+logging.getLogger().setLevel(logging.INFO)
+sentry_sdk.set_tag("region", "north")
+url = os.environ["DATABASE_URL"]
+engine = sa.create_engine(url.replace(":", "+psycopg:", 1))
+INSERT = sa.text("INSERT INTO cards VALUES (:card)")
+with engine.begin() as db:
+    db.execute(sa.text("CREATE TABLE cards (card text PRIMARY KEY)"))
+
+def note_call(job):
+    sentry_sdk.set_tag(f"job-{job['number']}", "yes")
+    logging.getLogger("application").info("working on job %d", job["number"])
+
+def store(job: dict, db):
+    note_call(job)
+    card = job["card"]
+    address = f"http://127.0.0.1:{web.server_port}/{card}?card={card}"
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(address).close()
+    httpx.get(address, trust_env=False)
+    subprocess.run(["true", card])
+    db.execute(sa.text(f"SELECT '{card}'"))
+    if job["number"] == 1:
+        logging.getLogger("application").error("its own")
+    db.execute(INSERT, {"card": card})
+
+async def store_async(job: dict, db):
+    note_call(job)
+    if job["number"] == 1:
+        logging.getLogger("application").error("its own")
+    await db.execute(INSERT, {"card": job["card"]})
+
+def store_received(message):
+    with engine.begin() as db:
+        store(json.loads(message.payload), db)
+
+kind = os.environ["KIND"]
+database = create_async_engine(url.replace(":", "+asyncpg:", 1)) if kind == "async" else engine
+cards = [os.environ["CARD"] + end for end in "0120"]  # the last violates the primary key
+jobs = [{"number": number, "card": card} for number, card in enumerate(cards)]
+with TemporaryBroker() as broker:
+    client = broker.connect_sync("billing")
+    client.update_queue("billing", max_tries=1)
+    with client.sender("billing") as sender:
+        for job in jobs:
+            sender.post(json.dumps(job))
+    if kind == "receiver":
+        client.receiver(limit=4).run(store_received)
+    else:
+        options = {"senders": "billing", "concurrency": 1, "batch": 4 if kind == "batch" else 1}
+        service.handler(**options)(store_async if kind == "async" else store)
+        broker.run(service, database=database)
+        broker.wait_until_idle(allow_errors=True)
+sentry_sdk.flush()
+"""
 FATAL = """
 import logging.config
 logging.config.dictConfig({"version": 1})
@@ -139,14 +211,16 @@ def fail(db):
     raise LookupError("no prices")
 """
 GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "error-tracker.md"
+ALL_STACKS = {"attach_stacktrace": True, "add_full_stack": True}
 CARD = f"card{secrets.token_hex(8)}"
 
 
-def run_with_sentry(directory, program, *arguments):
+def run_with_sentry(directory, program, *arguments, options=ALL_STACKS, **environment):
     (set_up,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())
-    (directory / "app.py").write_text(SERVICE.replace("SET_UP", set_up) + program)
+    source = SERVICE.replace("SET_UP", set_up).replace("OPTIONS", repr(options))
+    (directory / "app.py").write_text(source + program)
     command = [sys.executable, *arguments]
-    variables = os.environ | {"CARD": CARD}
+    variables = os.environ | {"CARD": CARD} | environment
     return subprocess.run(command, cwd=directory, env=variables, capture_output=True, text=True)
 
 
@@ -198,6 +272,27 @@ def test_sentry_gets_first_and_last_failures_without_variables(tmp_path):
     assert CARD not in ours
     assert '"vars"' not in ours  # so no key either, in whatever encoding
     assert CARD in json.dumps(own)  # the application's own events keep their variables
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["plain", "async", "batch", "receiver"])
+def test_each_call_has_its_own_scope_and_no_integration_uploads_a_payload(tmp_path, database, kind):
+    ended = run_with_sentry(
+        tmp_path, LIBRARIES, "app.py", options={}, DATABASE_URL=database.url, KIND=kind
+    )
+    assert ended.returncode == 0, ended.stderr
+    assert [it for it in re.split(r"[,\n]", ended.stdout) if CARD in it] == []
+
+    *own, failure = [it for it in map(json.loads, ended.stdout.splitlines()) if "logentry" in it]
+    assert {each["logentry"]["message"] for each in own} == {"its own"}
+    assert "violates unique constraint" in failure["exception"]["values"][-1]["value"]
+    for event, number in (*((each, 1) for each in own), (failure, 3)):
+        assert event["tags"] == {"region": "north", f"job-{number}": "yes"}
+        messages = [each.get("message") or "" for each in event["breadcrumbs"]["values"]]
+        assert [it for it in messages if "job" in it] == [f"working on job {number}"]
+    assert "INSERT" in messages
+    traces = [each["contexts"]["trace"]["trace_id"] for each in (*own, failure)]
+    assert len(set(traces)) == len(traces)
 
 
 def test_first_and_last_timeouts_are_errors(database, broker, shop, caplog):

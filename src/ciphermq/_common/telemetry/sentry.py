@@ -1,9 +1,9 @@
 """Gives each handler call its own scope in Sentry's SDK, and keeps payloads out of the events.
 
-The SDK's default integrations collect a payload in three ways: as a local variable of a stack
-frame, in the breadcrumb of a query, request or command, and in the text of a library's exception.
-An event processor removes all three from the events of handler calls and of CipherMQ's log records.
-The application's other events stay as they are.
+The SDK's default integrations collect a payload as a local variable of a stack frame, in what
+they record of a query, request or command, and in the text of a library's exception. An event
+processor removes all three from the events of handler calls and of CipherMQ's log records. The
+application's other events stay as they are.
 
 CipherMQ never imports the SDK. This module does nothing unless the application has started it.
 """
@@ -84,8 +84,16 @@ def _without_payloads(event: dict[str, Any], _hint: object) -> dict[str, Any]:
         for frame in (owner.get("stacktrace") or {}).get("frames", ()):
             frame.pop("vars", None)
     for exception in exceptions:
-        if (exception.get("module") or "").startswith(_QUOTING_LIBRARIES):
+        module = exception.get("module") or ""
+        if module.startswith("sqlalchemy.dialects."):
+            # For asyncpg's wrapped error, the SDK shows PostgreSQL's DETAIL, which quotes the row.
+            # The error's cause has the message.
+            exception["value"] = ""
+        elif module.startswith(_QUOTING_LIBRARIES):
             exception["value"] = _START_OF_VALUES.split(exception.get("value") or "")[0]
+    # Outside a web request, SDK 3 names the transaction after the last statement, URL or command.
+    if len(str(event.get("transaction")).split()) > 1:
+        del event["transaction"]
     if isinstance(breadcrumbs := event.get("breadcrumbs"), dict):
         breadcrumbs["values"] = [_without_values(each) for each in breadcrumbs.get("values", ())]
     return event
