@@ -25,8 +25,13 @@ INTENDED: dict[str, list[str]] = {
     "`close(60)` waits for acknowledgements, and this router receives only afterwards": [
         "test_a_child_waits_for_the_queue_of_a_closed_socket[*]",
     ],
+    "Alembic's autogenerate no longer drops CipherMQ's tables without `include_name`": [
+        "test_flasks_session_is_the_handlers_in_any_context[*]",
+        "test_service_sessions.py::test_the_guide",
+    ],
 }
-"""By reason, the names of tests. `*` stands for any text. A release empties this list."""
+"""By reason, the names of tests, with their file if another test has the same name. `*` stands for
+any text. A release empties this list."""
 
 PUBLIC_MODULES = (
     "ciphermq",
@@ -111,6 +116,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.hook.pytest_deselected(items=list(filter(_needs_cluster, items)))
     items[:] = [item for item in items if not _needs_cluster(item)]
     for item in items:
+        known_as = (item.name, f"{item.path.name}::{item.name}")
         for reason, names in INTENDED.items():
-            if any(fnmatchcase(item.name, name.replace("[", "[[]")) for name in names):
+            patterns = [name.replace("[", "[[]") for name in names]
+            if any(fnmatchcase(each, pattern) for each in known_as for pattern in patterns):
                 item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
