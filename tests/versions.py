@@ -63,8 +63,7 @@ SHORT = (
     "tests/server/settings/test_server_settings.py",
     "tests/service/test_service_payloads.py",
     "tests/service/test_service_alembic.py::test_autogenerate_leaves_our_tables_in_another_schema",
-    "tests/service/test_service_error_tracker.py::"
-    "test_each_call_has_its_own_scope_and_no_integration_uploads_a_payload[plain]",
+    "tests/service/test_service_error_tracker.py::test_no_integration_uploads_a_payload[plain]",
     "tests/client/database/test_database_drivers.py",
     "tests/project/test_versions.py",
     # Forked commands and virtual time use private parts of `subprocess` and `asyncio`.

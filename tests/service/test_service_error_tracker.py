@@ -276,7 +276,8 @@ def test_sentry_gets_first_and_last_failures_without_variables(tmp_path):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", ["plain", "async", "batch", "receiver"])
-def test_each_call_has_its_own_scope_and_no_integration_uploads_a_payload(tmp_path, database, kind):
+def test_no_integration_uploads_a_payload(tmp_path, database, kind):
+    """Each call also has its own tags, breadcrumbs and trace."""
     ended = run_with_sentry(
         tmp_path, LIBRARIES, "app.py", options={}, DATABASE_URL=database.url, KIND=kind
     )
