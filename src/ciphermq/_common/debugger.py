@@ -21,7 +21,7 @@ from typing import Final
 from ciphermq._common import clock
 
 _INTERVAL: Final = 0.25
-"""Seconds between two looks at the stacks."""
+"""Seconds between two inspections of the threads' stacks."""
 
 _STOPPING_FUNCTIONS: Final = {
     # The base of pdb, ipdb, PuDB and most other debuggers for a terminal.

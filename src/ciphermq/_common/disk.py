@@ -159,7 +159,8 @@ def new_directory(path: Path) -> Iterator[Path]:
         yield temporary
         if synced:
             _sync_all(temporary)
-        # Fails instead of replacing `path` if another process has filled it meanwhile.
+        # If another process has created and filled `path` meanwhile, the rename fails instead of
+        # replacing it.
         temporary.rename(path)
     except BaseException:
         shutil.rmtree(temporary, ignore_errors=True)
@@ -248,7 +249,8 @@ def read_private(path: Path, *, limit: int) -> bytes:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
             if status.st_mode & _FORBIDDEN:
-                # The mode of a file mounted into a container can't be changed there.
+                # A file that is mounted into a container can't be changed from inside, so chmod is
+                # only suggested if the directory is writable.
                 writable = os.access(path.parent, os.W_OK)
                 how = f"with: chmod 600 {path}" if writable else _MOUNTED_MODE
                 raise IdentityError(
@@ -311,7 +313,8 @@ def locked(path: Path) -> Iterator[None]:
 def _wait_for_lock(descriptor: int) -> None:
     from ciphermq._common import clock, greenlets  # asyncio is slow to import
 
-    # A wait in the kernel would stop all greenlets, also the one that holds the lock.
+    # Under gevent or eventlet, poll for the lock. A blocking flock would stop all greenlets,
+    # including the one that holds the lock.
     while greenlets.are_threads():
         with suppress(BlockingIOError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,10 +1,10 @@
-"""Gets a secret from a key service, by a shell command that prints it.
+"""Fetches a secret from a key service, by running a shell command that prints the secret.
 
 Commands come only from the environment and from a server's configuration, never from an identity,
 which may have been imported from anybody.
 
-Neither a command nor its output appears in an error or a log: the command may hold a token, and a
-failing one may print the secret to either stream.
+Neither a command nor its output ever appears in an error or a log. The command may contain a token,
+and a failing command may print the secret to either stream.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ class KeyServiceWatch:
     def __init__(self, commands: Mapping[str, str]) -> None:
         self.commands = commands
         self.faults: dict[str, str | None] = dict.fromkeys(commands)
-        """For each setting: why its command failed at the last check, or None."""
+        """For each setting, why its command failed at the last check, or None if it worked."""
         self._checked_at = clock.source.monotonic()
 
     @property
@@ -48,7 +48,7 @@ class KeyServiceWatch:
             await self.check()
 
     async def check(self) -> bool:
-        """Run each command, and log what fails. Returns whether all work."""
+        """Run each command, log the failures, and return whether all commands work."""
         self._checked_at = clock.source.monotonic()
         for setting, before in self.faults.items():
             fault = await self._fault(setting)

@@ -1,7 +1,7 @@
 """The limits that several of the core's packages share, each with its reason.
 
-A limit with one user is defined above that user, and an extension defines its own.
-Sizes are bytes, times are seconds unless the name says otherwise.
+A limit that only one module uses is defined in that module, and an extension defines its own
+limits. Sizes are in bytes and times in seconds, unless the name says otherwise.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ MAX_PROPERTIES: Final = 16 * KIB
 """Encoded size of one message's headers and content type."""
 
 MAX_PLAINTEXT: Final = COMMON_PLAINTEXT + MAX_PROPERTIES + KIB
-"""Maximum size of a batch's plaintext: a message of 1 MiB fits with all its headers. Peers that
-don't state this limit take only `COMMON_PLAINTEXT`."""
+"""Maximum size of a batch's plaintext, chosen so that a message of 1 MiB fits with all its headers.
+Peers that don't announce this limit accept only `COMMON_PLAINTEXT`."""
 
 MAX_SEALED: Final = MAX_PLAINTEXT + 16 + MAX_HEADER_P + MAX_RECEIVERS * 1200 + MAX_CHAIN + 1024
 """Size of a whole sealed batch, in a PUBLISH frame or a journal record."""
@@ -110,8 +110,7 @@ MAX_TOKEN_KEY_ID: Final = 64
 # --- CipherMQ 1.x ---------------------------------------------------------------------------
 
 V1_WINDOW: Final = 1000
-"""Messages that a 1.x consumer may have before it acks any. The 1.x protocol has no setting for
-it."""
+"""Unacked messages that a 1.x consumer may hold. The 1.x protocol has no setting for this."""
 
 # --- frames and connections ------------------------------------------------------------------
 
@@ -201,7 +200,7 @@ MAX_DELAY: Final = 365 * DAY
 """The longest delay that a sender can choose for a message: a certificate's lifetime."""
 
 DEFAULT_PREFETCH: Final = 4096
-"""Messages that a consumer gets before it acks any: a few full batches."""
+"""Default number of unacked messages that a consumer may hold: a few full batches."""
 
 MAX_CREDIT: Final = 1 << 31
 """The most credit that a consumer can have. It fits the protocol's integers even after further
@@ -244,8 +243,8 @@ MAX_PAYLOAD: Final = 1 << 40
 payload takes 1 GB of the broker's memory."""
 
 PAYLOAD_IN_MEMORY: Final = 64 * MIB
-"""Default of a receiver's `max_payload`: memory that every machine can spare. Larger payloads go to
-files."""
+"""Default of a receiver's `max_payload`: the largest payload that it receives into memory, which
+every machine can spare. Larger payloads go to files."""
 
 PAYLOAD_IDLE: Final = 7 * DAY
 """How long the broker retains an unfinished payload after its sender has stopped sending: a machine
@@ -287,8 +286,8 @@ METADATA_PRUNE: Final = 600.0
 # --- metrics, health checks and the page ------------------------------------------------------
 
 HTTP_CONNECTIONS: Final = 128
-"""Concurrent HTTP connections; a further one evicts the oldest. A browser opens six, a scraper
-one."""
+"""Concurrent HTTP connections. A further connection evicts the oldest. A browser opens six
+connections, and a scraper opens one."""
 
 HTTP_METRIC_SLICE: Final = 250
 """Queues whose metrics are rendered without yielding to the event loop. That holds up messages for
@@ -307,10 +306,11 @@ HTTP_LINK_LIFETIME: Final = 300.0
 # --- the audit trail --------------------------------------------------------------------------
 
 AUDIT_BYTES: Final = 1024 * MIB
-"""Total size of a trail's files: years of a quiet broker, months of a busy one."""
+"""Total size of an audit trail's files: enough for years of a quiet broker, or months of a busy
+one."""
 
 AUDIT_DAYS: Final = 400.0
-"""How long entries are retained: a year, and a month to review it."""
+"""Days for which audit entries are retained: a year, plus a month to review it."""
 
 AUDIT_DELAY: Final = 0.2
 """Seconds for which audit entries are collected into one sync, so that the trail takes little of
@@ -343,8 +343,8 @@ KEY_CACHE_LIFETIME: Final = 300.0
 """How long a client uses a verified key record before it asks the broker again."""
 
 SEND_WINDOW: Final = 16
-"""Unconfirmed batches of a client, unless its broker allows fewer: enough for a few group commits
-of the journal, and few enough that a killed sender resends little."""
+"""Unconfirmed batches that a client may have, unless its broker allows fewer. This is enough for a
+few group commits of the journal, and few enough that a killed sender has little to resend."""
 
 SEND_BATCH: Final = COMMON_PLAINTEXT - MAX_PROPERTIES
 """Bytes that a sender puts into one batch while more messages are waiting. This is the largest size

@@ -17,7 +17,7 @@ a process two signals, and uvloop reports a signal twice if it comes right after
 _Handler = Callable[..., object]
 
 _installed: dict[_Handler, Mapping[int, Any]] = {}
-"""The handlers of the open blocks, oldest first, each with the handlers that it has replaced."""
+"""The handler of each active `with` block, oldest first, with the handlers that it has replaced."""
 _forking = threading.local()
 
 

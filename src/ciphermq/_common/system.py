@@ -8,7 +8,7 @@ import os
 from typing import Final
 
 _ZEROS: Final = 1 << 20
-"""Bytes written at a time where space can only be allocated by writing it."""
+"""How many zero bytes are written at a time, on systems that can only allocate space by writing."""
 
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
 """The `fcntl` command for a real sync on macOS, or None elsewhere. On macOS, `fsync` leaves the

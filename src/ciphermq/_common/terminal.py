@@ -1,7 +1,7 @@
-"""Tells whether a program still has the terminal that it was started from, and a user there.
+"""Tells whether a program still has the terminal that it was started from, and can prompt there.
 
-SIGHUP tells a server to read its files again. SIGHUP also comes when the terminal is closed, and
-then a server that a person started there ends, as other programs do.
+SIGHUP tells a server to reload its files, but it also arrives when the terminal is closed. In that
+case, a server that a person started in that terminal should exit, as other programs do.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ def _check_size(size: int, limit: int) -> None:
 
 
 def read_config(source: Path | BinaryIO) -> bytes:
-    """Read a configuration file. Raises `OSError`, also if it is over `MAX_CONFIG_FILE`."""
+    """Read a configuration file. Raises `OSError` if it is unreadable or over `MAX_CONFIG_FILE`."""
     if isinstance(source, Path):
         with source.open("rb") as file:
             return read_config(file)
@@ -117,7 +117,7 @@ def toml_slip(text: str, error: Exception) -> str:
     """Return a hint at the usual mistake in the faulty line of the TOML `text`, to end an error
     message.
 
-    It quotes nothing of the line, which may contain a password.
+    The hint never quotes the line, which may contain a password.
     """
     if "twice" in str(error):
         return ": it is there already; put these keys into the first one"

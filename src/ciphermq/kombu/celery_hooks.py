@@ -15,7 +15,7 @@ from kombu.common import Broadcast, oid_from
 _THREAD_ID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
 
 ORIGIN: Final = "ciphermq_origin"
-"""The property in which a task finds its message's verified sender and id."""
+"""The name of the message property from which a task reads its message's verified sender and id."""
 
 transaction: ContextVar[Any] = ContextVar("ciphermq task transaction", default=None)
 """The transaction of the `TransactionalTask` that this thread is running in a worker, or None."""

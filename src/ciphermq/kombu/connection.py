@@ -49,7 +49,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True):
     control_max_age: float = _CONTROL_MAX_AGE
     """Takes the place of `max_age` for Celery's control commands."""
     strict_routes: bool = False
-    """Whether a message is refused unless this connection has declared the route to its queue."""
+    """Whether to refuse a message that came by a route that this connection has not declared."""
     dead_letters_from: tuple[str, ...] = ()
     """Queues whose messages may arrive in another queue as dead letters."""
 

@@ -1,6 +1,6 @@
 """The transaction of a task that runs in its caller's process, as with `task_always_eager`.
 
-Such a task needs no Outbox and no Inbox, so its database may also be the SQLite of a test.
+Such a task needs no Outbox and no Inbox, so it also works with a test's SQLite database.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ class _KeptQueue:
 
 
 class KeepAlive:
-    """The keep-alive consumers of one client, by the broker's name of their queue."""
+    """One client's keep-alive consumers, one for each queue. Queues have the broker's names."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -60,7 +60,7 @@ class KeepAlive:
         return kept is not None and kept.consumer.feed.failure is None
 
     async def keep(self, queue: str, holder: object, *, exclusive: bool) -> None:
-        """Keep a queue that has just been declared, until its last holder is released."""
+        """Keep a newly declared queue alive until all its holders are released."""
         if self.share(queue, holder):
             return
         failed = self._kept.pop(queue, None)

@@ -49,7 +49,7 @@ class Member(Protocol):
 
 
 class SharedClient:
-    """A connected client with its thread. It belongs to the process that made it."""
+    """A connected client and its thread. Only the process that created it can use it."""
 
     def __init__(
         self,

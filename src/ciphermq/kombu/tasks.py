@@ -72,7 +72,8 @@ class TransactionalTask(Task):
     database was unavailable or reported a conflict: then it is requeued. An eager task runs in a
     savepoint of its caller's transaction.
 
-    Sending its `map`, `starmap` or `chunks` raises `UsageError`: use a `group`.
+    Sending such a task through `map`, `starmap` or `chunks` raises `UsageError`. Use a `group`
+    instead.
 
     Attributes:
         database: The current thread's connection: Django's `connection`, a `scoped_session` of
@@ -82,7 +83,7 @@ class TransactionalTask(Task):
         inbox: The `PostgresInbox` that the workers share.
         acks_late: True, so that a message stays with the broker until its transaction is committed.
         reject_on_worker_lost: True, so that the task of a killed process is requeued.
-        retry_on_worker_lost: False, since a killed process may have committed its task.
+        retry_on_worker_lost: False, because a killed process may already have committed its task.
         acks_on_failure_or_timeout: False, so that a failed task becomes a dead letter.
         ignore_result: True, because with `rpc://` each call would need the broker, to declare a
             result queue.
@@ -184,13 +185,13 @@ class TransactionalTask(Task):
         self.apply_async_on_commit(args, kwargs)
 
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
-        """Call `apply_async`, under the name that Celery has for it in a Django project.
+        """Call `apply_async`. Celery offers this name in Django projects.
 
         Outside a transaction of Django, the task is committed at once.
 
         Args:
             *args: The positional arguments of `apply_async`.
-            **options: Its keyword arguments.
+            **options: The keyword arguments of `apply_async`.
         """
         call = partial(self.apply_async, *args, **options)
         is_eager = self.app.conf.task_always_eager

@@ -11,8 +11,8 @@ line feed::
 ``previous``  SHA-256 of the line before, without its line feed, in hexadecimal; empty for number 1
 ``event``     what happened; the members after it are details
 
-An entry's hash therefore covers all entries before it. The hash of the last entry, the *head*,
-stands for the whole trail, and ``tail -n 1 FILE | tr -d '\\n' | sha256sum`` computes it.
+An entry's hash therefore covers all entries before it. The hash of the last entry is called the
+*head*, and stands for the whole trail. ``tail -n 1 FILE | tr -d '\\n' | sha256sum`` computes it.
 
 Each file begins with an entry that contains the trail's id, ``trail``: 32 hexadecimal digits,
 generated at random when the trail is begun. When old files are removed, an entry ``files removed``
@@ -34,7 +34,8 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry.logger import clean
 
 AUDIT_LINE: Final = 16 * limits.KIB  # limit
-"""Maximum size of an entry; typical ones have 200 bytes. A longer entry loses its details."""
+"""Maximum size of an audit entry. A typical entry has 200 bytes. An entry over the limit is written
+without its details."""
 
 
 FIRST_EVENT: Final = "trail begun"
@@ -47,7 +48,7 @@ _RESERVED: Final = frozenset({"number", "time", "previous", "event"})
 
 
 class TrailHead(msgspec.Struct, frozen=True):
-    """An entry's number and hash, which stand for all entries up to it."""
+    """An entry's number and hash. The hash covers that entry and all earlier entries."""
 
     trail: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
     number: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]

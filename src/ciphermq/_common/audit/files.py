@@ -220,7 +220,7 @@ def _write(end: _End, events: Sequence[Event]) -> _End:
 
 
 def _cut(path: Path, size: int, now_ms: int) -> tuple[Event, ...]:
-    """Truncate a file to its first `size` bytes, which are valid.
+    """Truncate a file to `size` bytes, which is the end of its last valid entry.
 
     If the removed bytes are more than an incomplete entry, they are saved in a separate file, and
     an event that reports this is returned.
@@ -306,7 +306,7 @@ class Chain:
         self.number, self.hash = number, last_hash
 
     def follow(self, read: Read) -> str:
-        """Check the next line. Returns a description of its fault, or "" if it has none."""
+        """Check the next line, and return a description of its fault, or "" if it has none."""
         entry = read.entry
         if entry is None:
             return f"behind entry {self.number} is a line that is no entry"

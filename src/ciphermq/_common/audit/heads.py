@@ -100,7 +100,7 @@ class HeadFile(msgspec.Struct):
     heads: list[KeptHead] = []
     """The newest head of each trail, in the order in which they were stored."""
     earlier: list[HeadRun] = []
-    """The heads that later ones have replaced, the oldest run first."""
+    """The earlier heads, which newer heads have replaced in `heads`. The oldest run comes first."""
     dropped_until_ms: int = 0
     """When the newest dropped head was seen, or 0 if no head was dropped. Old heads are dropped to
     bound the file's size."""
@@ -137,8 +137,9 @@ def dump(heads: list[KeptHead]) -> bytes:
 def keep_head(
     path: Path, head: TrailHead, broker: str, now_ms: int, *, asked_ms: int | None = None
 ) -> str:
-    """Store a head that `broker`, the URL of one server, has sent. Returns a description of how it
-    conflicts with earlier heads, or "" if it doesn't.
+    """Store a head that the server at the URL `broker` has sent.
+
+    Return a description of how it conflicts with earlier heads, or "" if it doesn't.
 
     `asked_ms` is a time before the broker was asked, and `now_ms` a time after the head arrived.
     Another connection may have stored a higher head since `asked_ms`. That head may simply be newer

@@ -41,7 +41,7 @@ AUDIT_SOURCES: Final = 1000  # limit
 
 _MINUTE: Final = 60.0
 _OTHERS: Final = "others"
-"""Stands for an address or a client when there are too many to count separately."""
+"""The placeholder for further addresses or clients, once there are too many to count separately."""
 
 _log = get_logger("audit")
 
@@ -194,8 +194,8 @@ class Trail:
         }
 
     def close(self) -> None:
-        """Write the buffered events and stop. If the disk can't be written, they are lost, and that
-        is logged."""
+        """Write the buffered events and stop. Events that can't be written are lost, which is
+        logged."""
         with self._changed:
             self._closing = True
             self._changed.notify()

@@ -1,4 +1,4 @@
-"""Checks whether an audit trail is complete, and whether it is the one that clients have seen.
+"""Checks that an audit trail is complete, and that it matches the heads that clients have stored.
 
 A trail alone proves little, because whoever may write the files can rewrite all of them. The proof
 comes from the heads that clients have stored. A head is an entry's number and hash, and the hash
@@ -61,7 +61,7 @@ class Verdict(msgspec.Struct, kw_only=True):
 def read_trail(directory: Path) -> Iterator[tuple[Path, Read]]:
     """Read every line of the trail, in order. Raises `AuditError` if there is none.
 
-    Only a line at the very end is `torn`: within the trail, an incomplete line is damage.
+    Only the last line of the last file can be `torn`. Anywhere else, an incomplete line is damage.
     """
     try:
         files = files_in(directory)

@@ -27,7 +27,7 @@ _TOKEN_BYTES: Final = 32
 
 
 class Login(NamedTuple):
-    """A login link or key: its client, and the time at which it expires."""
+    """The client that a login link or key belongs to, and when it expires."""
 
     client: str
     until_ms: int
@@ -60,7 +60,8 @@ class Logins:
         self._keys: dict[bytes, Login] = {}
 
     def make_token(self, client: str) -> str:
-        """Make the token of a login link for `client`; it is valid once and for a short time."""
+        """Return a new token for `client`'s login link. It is valid once, and only for a short
+        time."""
         return self._add(self._links, client, self.link_lifetime)
 
     def log_in(self, token: str, address: str) -> str | None:

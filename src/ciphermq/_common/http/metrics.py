@@ -32,7 +32,7 @@ class Family(NamedTuple):
 
 
 Values = Sequence[tuple[tuple[str, ...], float]]
-"""The values of one family: one for each set of labels."""
+"""The values of one metric family, each with its label values."""
 
 
 def full_name(prefix: str, family: Family) -> str:
@@ -50,7 +50,7 @@ def render(
 
 
 class _Page(Collector):
-    """Passes the values of one moment to the Prometheus library."""
+    """A collector that passes a snapshot of values to the Prometheus library."""
 
     def __init__(
         self, prefix: str, families: Sequence[Family], values: Mapping[str, Values | Histogram]

@@ -159,7 +159,7 @@ class HttpServer:
                 sock, name = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
-            except OSError:  # no descriptors: new connections wait in the kernel
+            except OSError:  # out of descriptors: pause, while new connections wait in the kernel
                 loop.remove_reader(listening)
                 loop.call_later(_ACCEPT_PAUSE, self._watch, listening)
                 return

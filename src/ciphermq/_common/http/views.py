@@ -40,8 +40,10 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Chart(msgspec.Struct, frozen=True):
-    """A chart of lines over time; each line has a value for every step up to the end, None where it
-    is unknown."""
+    """A line chart over time.
+
+    Each line has one value for every step until `end_ms`, with None for an unknown value.
+    """
 
     title: str
     unit: str

@@ -45,8 +45,10 @@ class Histogram:
 
 
 class RecentRefusal(msgspec.Struct):
-    """One kind of refusal to one peer. `who` is a client's id, or the address of an unauthenticated
-    peer."""
+    """The recent refusals of one peer with one error code.
+
+    `who` is a client's id, or the address of an unauthenticated peer.
+    """
 
     who: str
     code: str

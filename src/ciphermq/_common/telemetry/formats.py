@@ -20,8 +20,8 @@ class JsonFormatter(logging.Formatter):
     """Formats each record as one line of JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
-        # A rotating file formats each record twice, first to know its size, and there may be
-        # several files: so the text is cached.
+        # The text is cached, because a record is formatted several times. A rotating file formats
+        # it twice, first only to learn its size, and there may be several files.
         text: str | None = getattr(record, _TEXT, None)
         if text is None:
             notes: list[MessageEvent] | None = getattr(record, NOTES, None)
@@ -54,8 +54,8 @@ class ConsoleFormatter(logging.Formatter):
         time = datetime.fromtimestamp(record.created, UTC).astimezone().strftime("%H:%M:%S")
         text = f"{time} {record.levelname.lower():<8} {printable(message)}"
         text += "".join(f"  {key}={printable(str(value))}" for key, value in fields.items())
-        # A traceback may quote untrusted text: it is indented, so that none of its lines can look
-        # like another event.
+        # A traceback may quote untrusted text. So it is indented, and none of its lines can pass
+        # for another log event.
         traceback = traceback_of(record).splitlines()
         return "\n".join([text, *(f"  {printable(line)}" for line in traceback)])
 

@@ -130,7 +130,7 @@ def _print(record: logging.LogRecord) -> None:
     # Standard error may be closed, have no reader, or lead to a failing handler, as Celery's does.
     with suppress(Exception):
         from ciphermq._common.telemetry.formats import (
-            ConsoleFormatter,  # most programs never need it
+            ConsoleFormatter,  # imported late: most programs never need it
         )
 
         if sys.stderr is not None:

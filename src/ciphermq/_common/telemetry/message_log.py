@@ -20,7 +20,8 @@ import msgspec
 from ciphermq._common import clock
 
 LOG_CHUNK: Final = 1024  # limit
-"""Log lines about messages that the logging thread gets at a time: a millisecond of its work."""
+"""How many log lines about messages are passed to the logging thread at a time: about a millisecond
+of its work."""
 
 LOG_FLUSH: Final = 0.1  # limit
 """How long an incomplete chunk of log lines waits before it is flushed."""

@@ -5,6 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 RECORD_FIELDS: Final = "ciphermq_fields"
-"""The attribute with an event and its fields."""
+"""The attribute that holds a record's event text and its fields."""
 NOTES: Final = "ciphermq_notes"
 """The attribute with a list of `MessageEvent` objects, which are written as one line each."""

@@ -78,7 +78,8 @@ class PostgresCrls:
     async def replace(self, ca: bytes, digest: bytes, der: bytes) -> None:
         """Store a CRL if the row still has `digest` (compare-and-set).
 
-        Another server may have stored a newer one since the row was read.
+        The condition matters because another server may have stored a newer CRL since the row was
+        read.
         """
         await self._pool.ask(lambda each: each.execute(_REPLACE, ca, der, digest))
 

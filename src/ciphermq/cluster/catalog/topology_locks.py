@@ -22,7 +22,7 @@ Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
 _BUSY_TIMEOUT: Final = 30.0
 """Seconds to wait for a database connection while other locked work is waiting for RabbitMQ."""
 
-# "NO KEY" lets other servers add rows that refer to this one meanwhile.
+# "NO KEY" lets other servers insert rows that reference the locked row.
 _QUEUE: Final = "SELECT settings FROM ciphermq_queues WHERE name = $1 FOR NO KEY UPDATE"
 _EXCHANGE: Final = "SELECT settings FROM ciphermq_exchanges WHERE name = $1 FOR NO KEY UPDATE"
 _REMOVE_QUEUE: Final = "DELETE FROM ciphermq_queues WHERE name = $1"

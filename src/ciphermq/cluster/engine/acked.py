@@ -23,7 +23,7 @@ class AckedBatches:
         names this batch as its predecessor."""
 
     def add(self, batch: str, sender: str) -> None:
-        """Note a batch by its id."""
+        """Record an acknowledged batch by its id."""
         self._latest.append((batch, sender))
         self._last.pop(sender, None)
         self._last[sender] = batch

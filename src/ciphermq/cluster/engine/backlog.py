@@ -5,7 +5,7 @@ So the age is derived from what the servers see anyway. Because a queue is first
 first batch arrived no earlier than either of these times:
 
 1. the last time at which the queue was counted as empty, was purged, or did not exist yet;
-2. the arrival of the last batch that left it, to a consumer or because it expired.
+2. the arrival time of the last batch that left the queue, by delivery or by expiry.
 
 The age is counted from the later of the two times, so it is an upper bound. The bound is tight
 where it matters. If nobody consumes, it is off by at most one round of counts. If consumers are

@@ -79,7 +79,8 @@ class QueueBrowser:
 
     @asynccontextmanager
     async def _channel(self) -> AsyncIterator[Channel]:
-        """Lend a channel. Closing it requeues its unacknowledged messages."""
+        """Yield a new channel, and close it afterwards, which requeues its
+        unacknowledged messages."""
         channel = await self._connection.channel()
         self.channels += 1
         try:

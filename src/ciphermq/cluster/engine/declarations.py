@@ -348,7 +348,7 @@ class Declarations:
                         name, asked_at = names.pop(), time.monotonic()
                         found = await channel.queue_declare(name, passive=True)
                         if name in self._counts and self._counts[name].at > asked_at:
-                            continue  # a later count has overtaken this one
+                            continue  # a newer count has already been stored
                         self._counts[name] = _Counts(
                             asked_at,
                             found.message_count or 0,

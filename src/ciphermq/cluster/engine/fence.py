@@ -29,7 +29,8 @@ _NOTICE_TIMEOUT: Final = 5.0
 """Seconds to wait until the notice of a deletion is confirmed. During an alarm RabbitMQ accepts no
 notice, but going on is safe, because it accepts no batch either."""
 _OUTCOME_TTL: Final = 600.0
-"""Seconds for which an outcome is remembered: longer than a publish waits for its confirm."""
+"""Seconds for which a deletion's outcome is remembered. This is longer than a publish waits for its
+confirm."""
 
 
 class DeletionOutcome(StrEnum):

@@ -122,7 +122,7 @@ class ArrivalOrder(Generic[T]):
         """Start from `before`, which maps the ids of recently delivered batches to
         their senders."""
         self.known = dict(before)
-        """The sender of each batch that was passed on, by its id."""
+        """The sender of each batch that has been released for delivery, by batch id."""
         self._senders = set(before.values())
         self._held: dict[str, list[_Held[T]]] = {}
         """The held-back batches, by the id of the batch that each waits for."""

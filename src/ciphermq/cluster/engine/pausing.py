@@ -24,7 +24,7 @@ _POLL_INTERVAL: Final = 5.0
 
 
 class QueuePausing:
-    """One server's part in pausing queues."""
+    """Pauses and resumes queues, and answers the other servers' requests to do so."""
 
     def __init__(
         self,

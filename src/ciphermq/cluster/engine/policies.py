@@ -94,8 +94,8 @@ _NOT_FOR_QUORUM: Final = frozenset(
 )
 """RabbitMQ applies no part of a policy to a quorum queue if it has one of these keys."""
 _HARMLESS: Final = _NOT_FOR_QUORUM | {
-    "consumer-disconnected-timeout",  # can only lower a queue's own value
-    "dead-letter-strategy",  # a queue's own value wins
+    "consumer-disconnected-timeout",  # this key can only lower the value that a queue declares
+    "dead-letter-strategy",  # the value that a queue declares overrides this key
     "delayed-retry-max",  # this key and the next do nothing without delayed-retry-type
     "delayed-retry-min",
     "ha-sync-batch-size",

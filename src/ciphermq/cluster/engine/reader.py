@@ -58,7 +58,7 @@ _CHANNEL_POLL_INTERVAL: Final = 0.05
 _CHANNEL_POLLS: Final = 20
 """How many times to check whether RabbitMQ has requeued the previous channel's messages."""
 _RECOVERY_PERIOD: Final = 60.0
-"""Seconds after a channel is lost in which RabbitMQ may still count its consumers."""
+"""For how many seconds after a channel's loss RabbitMQ may still count the channel's consumers."""
 _REQUEUE_POLL_INTERVAL: Final = 0.005
 _REQUEUE_POLLS: Final = 20
 """How many times to check whether requeued messages are back in the queue. The wait is bounded
@@ -647,7 +647,7 @@ class QueueReader:
         return any(each.most_credit for each in self.queue.consumers)
 
     def leave_soon(self) -> None:
-        """Requeue everything and close after a while, unless there are consumers again."""
+        """Schedule the reader to requeue its batches and close, unless a consumer returns first."""
         if not self._leaving and not self.closed:
             self._leaving = True
             self._start(self._leave())

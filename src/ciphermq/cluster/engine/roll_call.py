@@ -53,7 +53,8 @@ class RollResult(NamedTuple):
 
 
 class RollCall:
-    """Sends questions, and answers those of all servers, this one included."""
+    """Sends this server's questions, and answers the questions of all servers, including
+    its own."""
 
     def __init__(
         self,

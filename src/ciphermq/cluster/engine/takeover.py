@@ -52,7 +52,7 @@ class _NewConsumer(msgspec.Struct, frozen=True):
 
 
 class ConsumerTakeover:
-    """One server's part when a consumer starts, here or elsewhere."""
+    """Announces this server's new consumers, and reacts to the announcements of other servers."""
 
     def __init__(
         self,
@@ -79,7 +79,8 @@ class ConsumerTakeover:
     # --- at the new consumer's server ---------------------------------------------------------
 
     def announce(self, reader: QueueReader, consumer: Consumer) -> None:
-        """Have the other servers end the consumers that this one replaces."""
+        """Notify the other servers of a new consumer, so that they end the consumers
+        it replaces."""
         if not consumer.name:
             return
         now, server = self._time_of_day(), self._roll_call.server

@@ -1,6 +1,6 @@
 """Marks the refusals after which a batch may have been stored anyway.
 
-A sender concludes from any other refusal that its message was not stored.
+After a refusal without this mark, a sender concludes that its message was not stored.
 """
 
 from __future__ import annotations

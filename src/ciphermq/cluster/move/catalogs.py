@@ -27,7 +27,8 @@ async def copy_keys(source: SqliteCatalog, target: PostgresCatalog) -> int:
             continue
         try:
             await target.put_key(entry.client, entry.version, record)
-        except KeyRecordRolledBack:  # its client has just registered a newer one elsewhere
+        # The client has just registered a newer record at another server.
+        except KeyRecordRolledBack:
             continue
         copied += 1
     return copied

@@ -102,7 +102,7 @@ async def _check_leftovers(
     """Raise `PreconditionFailed` if queues left in RabbitMQ by a move back can't be reused as they
     are.
 
-    Only an operator can see whether they are empty, so nothing here deletes them.
+    Only an operator can see whether such queues are really empty, so they are never deleted here.
     """
     here = {spec.name: spec for spec in contents.queues}
     problems = []

@@ -38,7 +38,8 @@ _DISCONNECT_TIMEOUT: Final = 5.0
 """Seconds within which RabbitMQ notices that this server's former engine has left."""
 
 _LAST: Final = (EXPIRED, DUE)
-"""Queues to which RabbitMQ moves messages from others. They are emptied last."""
+"""The queues to which RabbitMQ moves expired and delayed messages. They are emptied last, because
+other queues can still fill them."""
 
 _log = get_logger("move")
 

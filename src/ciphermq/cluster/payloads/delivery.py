@@ -95,7 +95,8 @@ class PayloadDelivery:
         return True
 
     def _settled(self, batch: StoredBatch, origin: Origin) -> None:
-        """Record that a possible manifest has left its queue, then acknowledge it."""
+        """Record in PostgreSQL that a message that may be a manifest has left its queue, then ack
+        it."""
         channel = origin.reader.channel
 
         async def settle() -> None:

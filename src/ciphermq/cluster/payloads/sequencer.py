@@ -23,7 +23,7 @@ class _Sequence:
 
 
 class PublishSequencer:
-    """Runs the publishes of each key one after the other."""
+    """Runs publishes that have the same key one after the other."""
 
     def __init__(self, publisher: ConfirmedPublisher) -> None:
         """Start with no publishes. Waiting bytes are counted in the

@@ -68,7 +68,7 @@ class PayloadUploads:
     # --- queues for chunks --------------------------------------------------------------------
 
     async def declare(self, spec: QueueSpec) -> QueueInfo:
-        """Begin a payload, or return the existing one."""
+        """Begin a payload unless it exists, and return the state of its chunk queue."""
         name = spec.name
         client, payload = naming.parse_queue(name) or ("", 0)
         if not naming.may_be_manifest(int.from_bytes(naming.batch_id(payload, 0, 0), "big")):

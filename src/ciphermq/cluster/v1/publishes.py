@@ -1,7 +1,7 @@
 """Publishes messages of 1.x, and deduplicates them across all servers.
 
-The digests of recent messages are in PostgreSQL. While that is unavailable, publishing continues,
-and each server detects only duplicates of the messages that it has stored itself.
+The digests of recent messages are in PostgreSQL. While PostgreSQL is unavailable, publishing
+continues, but each server detects only duplicates of the messages that it has stored itself.
 """
 
 from __future__ import annotations

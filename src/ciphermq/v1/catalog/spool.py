@@ -177,7 +177,7 @@ class SpoolFile:
 
     def delete_previous(self) -> None:
         """Delete the previous file, whose notes are now in the database or in the current file."""
-        self._write()  # first write the deferred events, or a kill in between would lose them
+        self._write()  # write the deferred events first, or a kill in between would lose them
         with self._logging_errors():
             self._paths[1 - self._current].unlink(missing_ok=True)
 

@@ -1,4 +1,4 @@
-"""The sender and the receiver of CipherMQ 1.x, with its configuration files.
+"""Replacements for the sender and receiver programs of CipherMQ 1.x, which read its configuration.
 
 They speak the text protocol to a server of 1.x or of 2.x. Their console lines, their file of
 received messages and their dialects are exactly as in 1.x. But they don't share its faults: no

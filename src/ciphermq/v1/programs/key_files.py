@@ -47,7 +47,7 @@ def find_own_key(base: Path, given: Path | None) -> OwnKey:
 
 
 class ReceiverKeyFiles:
-    """The receivers' public keys as the server last sent them, each in a file.
+    """Stores each receiver's public key in a file, as the server last sent it.
 
     Nothing proves that a key from the server is right. But these files reveal when a key changes,
     which may mean a man-in-the-middle attack.

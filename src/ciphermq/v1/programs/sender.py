@@ -268,7 +268,7 @@ class V1Sender:
     def _groups_of(
         self, outgoing: Iterator[V1OutgoingMessage]
     ) -> Iterator[list[V1OutgoingMessage]]:
-        """Group the messages into commands: one in each, or in 1.4.0 up to the batch size."""
+        """Group the messages into commands: one message each, or up to the batch size in 1.4.0."""
         most = self._pace.batch_size if self._file.generation is Generation.V1_4_0 else 1
         group: list[V1OutgoingMessage] = []
         for message in outgoing:

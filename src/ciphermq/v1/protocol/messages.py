@@ -99,7 +99,8 @@ class RegisterKey(msgspec.Struct, frozen=True):
     public_key: str
     """Base64 as received, unchecked."""
     client: str | None = None
-    """The client that the older form names. A client can only register its own key."""
+    """The client named in the older form of the command, or None. A client can only register its
+    own key."""
 
 
 class GetKey(msgspec.Struct, frozen=True):

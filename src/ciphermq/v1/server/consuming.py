@@ -150,8 +150,11 @@ class V1ConsumerHandler:
         return MessageReply(message_id, text)
 
     def _keep(self, message_id: str, delivery: Delivery) -> None:
-        """Record a delivery. A message that is delivered again at its sender's request replaces its
-        earlier delivery: otherwise each request would add one, without limit."""
+        """Record a delivery as held by the client.
+
+        A redelivery at the sender's request replaces the message's earlier delivery. Otherwise each
+        request would add a record, without limit.
+        """
         costs = bool(delivery.consumer) and not delivery.redelivered
         what = (delivery.queue, delivery.sender, delivery.published_ms)
         self._pushed += 1

@@ -211,7 +211,8 @@ class DeliveryIntake:
         return self._drop(reader, self._store.disown_all(reader))
 
     def drop(self, reader: QueueReader) -> set[str]:
-        """Forget all batches of a reader that ends; return the ids of those that no client held."""
+        """Forget all batches of a closing reader, and return the ids of the batches that no client
+        held."""
         return self._drop(reader, self._store.disown_all(reader) + self.timeouts.let_go(reader))
 
     def _drop(self, reader: QueueReader, seqs: list[int]) -> set[str]:
