@@ -216,10 +216,15 @@ class BlockingSocket(BackgroundSocket):
                 end.take_in()
                 self._push()
                 return
-            next_request = now + end.request_acks()
+            pause = min(end.request_acks(), deadline - now, zmq_limits.ZMQ_TICK)
             self._push()
-            self._step(min(deadline, next_request))
-            self._push()
+            if end.stuck():
+                pause = min(pause, _RETRY)
+            if end.awaits_peer():
+                self._socket_lock.wait(max(1, int(pause * 1000)))
+            if not self._may_read():  # the acknowledgements come after messages that nobody reads
+                end.take_one()
+            self._look(time.monotonic())
 
     def _push_on(self) -> None:
         """Send what can be sent; the background thread sends the rest."""
