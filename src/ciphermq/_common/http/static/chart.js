@@ -62,7 +62,7 @@ export function makeChart(chart) {
   return figure;
 }
 
-// Shows the last `seconds` of a chart; all of it if it has less.
+// Shows the last `seconds` of a chart, or the whole chart if it covers less time.
 export function fillChart(figure, chart, nowMs, seconds) {
   const most = Math.round(seconds / chart.step_seconds) + 1;
   const lines = Object.entries(chart.lines).map(([name, values]) => [name, values.slice(-most)]);
@@ -100,7 +100,8 @@ function fillLegend(list, state, step) {
   return texts;
 }
 
-// Round values from 0 to at least the highest value; whole ones if all values are whole.
+// Returns round numbers for the value axis, from 0 to at least the highest value. If all values
+// are whole numbers, so are the ticks.
 function valueTicks(lines) {
   const values = lines.flatMap(([, each]) => each.filter((value) => value !== null));
   const highest = Math.max(0, ...values) || 1;
@@ -154,9 +155,10 @@ function timeAxis(state, spanMs, left, right) {
   return found;
 }
 
-// An unknown value leaves a gap. "h0" makes a dot of a value that has no neighbours.
+// Draws one line, with a gap for each unknown value. The path command "h0" shows a value that has
+// no neighbours as a dot.
 function line(state, values, index) {
-  // The very first value is drawn over its whole step: a dot at the edge would be overlooked.
+  // A chart's only value is drawn as a line, because a dot at the edge would be overlooked.
   if (state.count === 1) values = [...values, ...values];
   const parts = values.map((value, at) => {
     if (value === null) return "";

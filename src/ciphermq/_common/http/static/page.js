@@ -18,7 +18,7 @@ let timer = 0;
 let shown = null; // the subject of the view that is in the document
 let visited = null; // the subject that the address named last
 
-// What the view is about. Searching, sorting and paging don't change that.
+// Returns the view's subject: its name and its object. Searching, sorting and paging keep it.
 function subject() {
   const { name, query } = place();
   return `${name} ${query.get("name") || ""}`;
@@ -60,7 +60,7 @@ async function refresh() {
 }
 
 async function logIn(token) {
-  history.replaceState(null, "", "#overview"); // so that the link stays in no history
+  history.replaceState(null, "", "#overview"); // keep the link out of the browser's history
   visited = subject();
   try {
     key = (await request("login", { token })).key;

@@ -11,7 +11,7 @@ export function linkTo(name, query) {
   return `#${name}${words ? `?${words}` : ""}`;
 }
 
-// The address of the present view with some parameters changed; an empty value removes one.
+// Returns the current view's address with some parameters changed. An empty value removes one.
 export function linkWith(changes) {
   const { name, query } = place();
   for (const [parameter, value] of Object.entries(changes)) {

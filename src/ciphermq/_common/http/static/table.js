@@ -61,7 +61,7 @@ function notesOf(table, answer) {
 
 // --- rates --------------------------------------------------------------------------------------
 
-// The rows, with each total replaced by how fast it rises; that is null until the second answer.
+// Returns the rows with each total replaced by its rate, which is null until the second response.
 function withRates(section, table, nowMs) {
   const [before, kept] = [totals.get(section) || new Map(), new Map()];
   totals.set(section, kept);

@@ -34,13 +34,13 @@ function bytes(value) {
 
 const UNITS = [["days", 86400], ["h", 3600], ["min", 60]];
 
-// An age, rounded down.
+// Formats an age, rounded down to a whole unit.
 function span(seconds) {
   const [unit, size] = UNITS.find(([, each]) => seconds >= 2 * each) || ["s", 1];
   return `${WHOLE.format(Math.floor(Math.max(0, seconds) / size))} ${unit}`;
 }
 
-// A setting, exactly.
+// Formats a configured duration without rounding it.
 function duration(seconds) {
   const fits = ([, size]) => seconds >= 2 * size && seconds % size === 0;
   const [unit, size] = UNITS.find(fits) || ["s", 1];
