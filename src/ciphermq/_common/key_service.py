@@ -72,7 +72,7 @@ def fetch_secret(command: str, setting: str) -> str:
         raise KeyServiceFailed(f"{setting}: the command can't be started: {error}") from None
     with process:
         try:
-            with _guarded(process.pid, setting):
+            with _killed_if_we_die(process.pid, setting):
                 output, complaints = _outputs(process, setting)
         except BaseException:
             with suppress(OSError):
@@ -125,7 +125,7 @@ def command_in(setting: str) -> dict[str, str]:
 
 
 @contextmanager
-def _guarded(group: int, setting: str) -> Iterator[None]:
+def _killed_if_we_die(group: int, setting: str) -> Iterator[None]:
     """Ensure that the process group `group` is killed if this process dies during the block.
 
     The command runs in its own session, so a signal that ends this process doesn't reach it, and a

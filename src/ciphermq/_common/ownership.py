@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-_MARKS: Final = ("identity.toml", "ca.key", "server.key", "catalog.db", "storage.marker")
+_MARKER_FILES: Final = ("identity.toml", "ca.key", "server.key", "catalog.db", "storage.marker")
 """File names that mark a directory as belonging to an identity, a CA, a broker or its data."""
 
 
@@ -74,7 +74,7 @@ def _is_of_a_service(path: Path) -> bool:
             places = (
                 each for each in (path, *path.resolve().parents) if each.stat().st_uid == owner
             )
-            return any((place / mark).exists() for place in places for mark in _MARKS)
+            return any((place / mark).exists() for place in places for mark in _MARKER_FILES)
     return False
 
 

@@ -45,8 +45,8 @@ __all__ = [
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_MOST: Final = 16
-_LAST_WORK: Final = 5.0
+_SHARED_THREADS: Final = 16
+_EXIT_WAIT: Final = 5.0
 """Seconds that an exiting process waits for the pools' unfinished work."""
 
 _Job = Callable[[], None]
@@ -108,11 +108,11 @@ class Threads(Executor):
             except RuntimeError:
                 # The interpreter is exiting and starts no more threads, so do the work in this one.
                 if not self._threads:
-                    self._work_off()
+                    self._run_queued_jobs()
                 return
             self._threads.append(thread)
 
-    def _work_off(self) -> None:
+    def _run_queued_jobs(self) -> None:
         while True:
             try:
                 job = self._jobs.get_nowait()
@@ -207,7 +207,7 @@ def in_background(function: Callable[P, object], /, *args: P.args, **kwargs: P.k
 
 
 _pools: WeakSet[Threads] = WeakSet()
-shared: Executor = Threads(_MOST, "ciphermq work")
+shared: Executor = Threads(_SHARED_THREADS, "ciphermq work")
 """The pool of `in_thread` and `in_background`."""
 
 
@@ -219,7 +219,7 @@ def _after_fork() -> None:
 def _before_end() -> None:
     # The process may crash if the exiting interpreter kills a thread inside another library's code.
     # So wait briefly for the pools' work to finish.
-    deadline = clock.source.monotonic() + _LAST_WORK
+    deadline = clock.source.monotonic() + _EXIT_WAIT
     for pool in list(_pools):
         pool.wait(deadline)
 

@@ -64,7 +64,7 @@ class MessageAdmission:
         """The names of the accepted senders, or None to accept every signed message that passes the
         client's own check."""
         # The client's own route check knows neither Kombu's names nor its bindings. So it is told
-        # to allow all routes, and `_route_fits` checks them instead.
+        # to allow all routes, and `_is_route_allowed` checks them instead.
         self.client_options: dict[str, Any] = {
             "routes": ["queue:*", "exchange:*"],
             "max_size": settings.max_size,
@@ -111,7 +111,7 @@ class MessageAdmission:
             except MalformedBatch:
                 reason = _FORMAT
             else:
-                if not self._route_fits(message, head):
+                if not self._is_route_allowed(message, head):
                     reason = _ROUTE
                 elif self._is_too_old(message, head):
                     reason = _AGE
@@ -132,7 +132,7 @@ class MessageAdmission:
     def _is_sender(self, sender: str | None) -> bool:
         return sender is not None and (self._senders is None or sender in self._senders)
 
-    def _route_fits(self, message: Message, head: dict[str, Any]) -> bool:
+    def _is_route_allowed(self, message: Message, head: dict[str, Any]) -> bool:
         signed = (message.exchange, message.routing_key)
         # 1. Accept any route in a dead-letter queue, and the empty route in this client's own
         # inbox.

@@ -76,16 +76,16 @@ def choose(running: Any, connection: object, name: str, options: Mapping[str, An
     """
     periodic = running is None and (options.get("headers") or {}).get("celery_beat_task")
     if periodic or follow_ups.kind_of(running, name, options):
-        return partial(_add_alone, connection)
+        return partial(_add_and_commit, connection)
     # Recognise Celery's own calls outside a task. The errbacks that a worker's main process sends
     # for a killed task have a `root_id`, and a scheduler passes a producer.
     by_celery = options.get("root_id") or (options["producer"] and not options.get("group_id"))
     if running is not None or by_celery:
-        return partial(_join_or_add_alone, running, connection)
+        return partial(_join_or_commit, running, connection)
     return for_caller(connection)
 
 
-def _add_alone(connection: object, add: AddTask) -> None:
+def _add_and_commit(connection: object, add: AddTask) -> None:
     if _SENDING.in_transaction(connection):
         # A transaction is open, perhaps only because of a query. Nobody will commit it, and we must
         # not. So commit the task on the Outbox's own connection.
@@ -95,9 +95,9 @@ def _add_alone(connection: object, add: AddTask) -> None:
         add(connection)
 
 
-def _join_or_add_alone(running: Any, connection: object, add: AddTask) -> None:
+def _join_or_commit(running: Any, connection: object, add: AddTask) -> None:
     if not _SENDING.in_transaction(connection):
-        _add_alone(connection, add)
+        _add_and_commit(connection, add)
         return
     add(connection)
     ordinary = running and not running.request.is_eager and celery_hooks.transaction.get() is None

@@ -63,7 +63,7 @@ class TrailFiles:
         self._directory = directory
         self._most_bytes, self._keep_days = most_bytes, keep_days
         self._end: _End | None = None
-        self._cuts: list[Event] = []
+        self._damage_events: list[Event] = []
         """Events that report damaged or missing entries, and that are not in the trail yet."""
         self._retention = RetentionClock()
 
@@ -81,7 +81,7 @@ class TrailFiles:
                 known = end
                 end = self._find_end(now_ms)
                 self._note_missing(known, end, now_ms)
-            cut = self._cuts
+            cut = self._damage_events
             removed: list[Path] = []
             if end is None:
                 # The directory's creator may have died before syncing.
@@ -99,7 +99,7 @@ class TrailFiles:
             else:
                 events = [*cut, *events]
             end = _write(end, events)
-            self._end, self._cuts = end, []
+            self._end, self._damage_events = end, []
             # The events are stored by now, so raising an error would make the caller write them
             # twice. Files that can't be removed here are removed when the next file is begun.
             with suppress(OSError):
@@ -111,7 +111,7 @@ class TrailFiles:
         """Record that another program has rotated, emptied or removed the newest file."""
         if known is not None and (found is None or found.number < known.number):
             details = {"file": known.path.name, "last": known.number, "hash": known.hash}
-            self._cuts.append(Event(now_ms, "entries missing", details))
+            self._damage_events.append(Event(now_ms, "entries missing", details))
             _log.error(
                 "another program has removed entries of the audit trail: exclude its directory "
                 "from log rotation",
@@ -179,7 +179,7 @@ class TrailFiles:
                         break
                     end = _End(read.entry.trail, path, _to_ms(read.entry.time), 0, 0, "")
                 end = end._replace(size=read.end, number=chain.number, hash=chain.hash or "")
-            self._cuts[:0] = _cut(path, 0 if end is None else end.size, now_ms)
+            self._damage_events[:0] = _cut(path, 0 if end is None else end.size, now_ms)
             if end is not None:
                 return end
         return None

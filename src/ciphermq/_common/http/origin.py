@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 
 from ciphermq._common.http.server import Refusal, Request
 
-_OWN: Final = "localhost"
+_LOCALHOST: Final = "localhost"
 _PROXY_HEADERS: Final = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip")
 
 
@@ -69,7 +69,7 @@ def is_loopback(address: str) -> bool:
     try:
         return ipaddress.ip_address(address.partition("%")[0]).is_loopback
     except ValueError:
-        return address == _OWN
+        return address == _LOCALHOST
 
 
 def _hostname(host: str) -> str:
@@ -83,12 +83,16 @@ def _is_ours(name: str, names: Collection[str]) -> bool:
     try:
         ipaddress.ip_address(name)
     except ValueError:
-        return name == _OWN or name in _machine() or name in {each.lower() for each in names}
+        return (
+            name == _LOCALHOST
+            or name in _own_host_names()
+            or name in {each.lower() for each in names}
+        )
     return True
 
 
 @cache
-def _machine() -> frozenset[str]:
+def _own_host_names() -> frozenset[str]:
     """This machine's own host name."""
     return frozenset({socket.gethostname().lower()} - {""})
 

@@ -218,11 +218,11 @@ class QueueBrowser:
             raise NotFound(f"queue {queue.spec.name!r} holds a message that is no dead letter")
         live = bitmap.decode(state.live, state.messages)
         bits = live if most is None else bitmap.lowest(live, most)
-        await self._bring_back(queue, message.body, state, bits, check)
-        await self._keep_others(queue, message.body, state, bits)
+        await self._publish_to_origin(queue, message.body, state, bits, check)
+        await self._republish_rest(queue, message.body, state, bits)
         return bits.bit_count()
 
-    async def _bring_back(
+    async def _publish_to_origin(
         self,
         queue: Queue,
         sealed: bytes,
@@ -250,7 +250,7 @@ class QueueBrowser:
         await self._publish(sealed, fresh, target)
         await self._on_redrive(state, queue.spec.name, target, fresh.placed_ms)
 
-    async def _keep_others(
+    async def _republish_rest(
         self, queue: Queue, sealed: bytes, state: BatchState, bits: Bitmap
     ) -> None:
         """Republish a batch to `queue` without the messages `bits`, unless no message would be
@@ -267,7 +267,7 @@ class QueueBrowser:
     async def redrive_dead(self, queue: Queue, broker_id: int, check: RedriveCheck | None) -> None:
         """Move one dead letter back to its original queue."""
         async with self._dead_letter(queue, broker_id, remove=True) as (message, state, bit):
-            await self._bring_back(queue, message.body, state, bit, check)
+            await self._publish_to_origin(queue, message.body, state, bit, check)
 
     async def drop_dead(
         self,
@@ -297,7 +297,7 @@ class QueueBrowser:
                     if state and (bit := dead_letter_bit(_entry(message, state, queue), broker_id)):
                         yield message, state, bit
                         if remove:
-                            await self._keep_others(queue, message.body, state, bit)
+                            await self._republish_rest(queue, message.body, state, bit)
                             await channel.basic_ack(message.delivery_tag)
                             ready -= bit == bitmap.decode(state.live, state.messages)
                         return

@@ -151,7 +151,7 @@ class ConditionalDeletion:
                 _require_empty(name, await probe.counts(), if_unused=if_unused)
                 self._check_here(name, if_empty=True, if_unused=if_unused)
                 deletion.outcome = DeletionOutcome.UNKNOWN
-                await self._delete_behind(probe, name, late)
+                await self._delete_and_collect_late(probe, name, late)
             if late:
                 # Declare the queue again while still holding the lock. Otherwise another server
                 # could find it missing and report it as lost.
@@ -169,7 +169,7 @@ class ConditionalDeletion:
         if not found:
             raise NotFound(f"there is no queue {name!r}")
 
-    async def _delete_behind(
+    async def _delete_and_collect_late(
         self, probe: QueueProbe, name: str, late: list[DeliveredMessage]
     ) -> None:
         """Delete a queue in RabbitMQ, and add to `late` the messages that arrived after it was

@@ -131,7 +131,7 @@ class ClientIngress:
             if queues and not task.cancelled() and isinstance(task.exception(), _RETRYABLE):
                 # Again, because more batches may have arrived before the client's session learnt of
                 # the refusal.
-                self._refuse_behind(key, queues)
+                self._refuse_later_batches(key, queues)
             self._refused.pop(key, None)
             del self._running[key]
             self._publisher.release(size)
@@ -186,7 +186,9 @@ class ClientIngress:
         """Redeclare what RabbitMQ lacks of a batch's route, and raise so that the
         client resends."""
         header = publish.header
-        self._refuse_behind((publish.client, header.batch_id), dict.fromkeys(names, str(error)))
+        self._refuse_later_batches(
+            (publish.client, header.batch_id), dict.fromkeys(names, str(error))
+        )
         await self._repair.route(header.exchange, names)
         self._broker.targets(header)  # raises if another server has deleted or unbound its queues
         raise Unavailable(f"{error}; that is repaired now, so send the batch again") from error
@@ -241,7 +243,7 @@ class ClientIngress:
                 await self._fence.check_confirm(names, began, needs_all=not header.exchange)
         except Refused as error:
             if isinstance(error, _RETRYABLE):
-                self._refuse_behind(key, dict.fromkeys(names, str(error)))
+                self._refuse_later_batches(key, dict.fromkeys(names, str(error)))
             # The client will resend this batch, perhaps after some earlier ones. Those must not
             # name this batch as their predecessor, but must still follow the last confirmed batch.
             if route in self._last:
@@ -251,7 +253,7 @@ class ClientIngress:
         if route in self._last and number > self._last_confirmed.get(route, (0, ""))[0]:
             self._last_confirmed[route] = number, batch
 
-    def _refuse_behind(self, key: _Key, queues: dict[str, str]) -> None:
+    def _refuse_later_batches(self, key: _Key, queues: dict[str, str]) -> None:
         """Refuse the client's later batches to `queues`, so that none overtakes the refused batch
         `key`."""
         for each in dropwhile(key.__ne__, self._running):
@@ -274,7 +276,9 @@ class ClientIngress:
             try:
                 await self._topology.learn()
             except Unavailable as error:
-                self._refuse_behind((client, header.batch_id), {_route_of(header): str(error)})
+                self._refuse_later_batches(
+                    (client, header.batch_id), {_route_of(header): str(error)}
+                )
                 raise
             return self._broker.targets(header)
 

@@ -66,24 +66,24 @@ class NodeSocket(asyncio.StreamReaderProtocol):
     def __init__(self, reader: asyncio.StreamReader, connection: NodeConnection) -> None:
         super().__init__(reader, loop=connection.loop)
         self._connection = connection
-        self._begun = b""
+        self._partial_frame = b""
         """The first bytes of a frame that is too incomplete to parse yet."""
         self._deliveries: dict[int, _PartialMessage] = {}
         """The incomplete delivery of each channel."""
         self._left = 0
         """The bytes of the current frame that have not arrived yet."""
-        self._of: _PartialMessage | None = None
+        self._frame_delivery: _PartialMessage | None = None
         """The delivery that the current frame belongs to, or None if the frame is for aiormq."""
 
     def data_received(self, data: bytes) -> None:
         """Process bytes from the socket. An exception here ends the connection."""
         self._connection.heard = self._connection.loop.time()
-        rest = memoryview(self._begun + data if self._begun else data)
-        self._begun = b""
+        rest = memoryview(self._partial_frame + data if self._partial_frame else data)
+        self._partial_frame = b""
         while rest:
             taken = self._continue_frame(rest) if self._left else self._begin(rest)
             if not taken:
-                self._begun = bytes(rest)
+                self._partial_frame = bytes(rest)
                 return
             rest = rest[taken:]
 
@@ -95,7 +95,7 @@ class NodeSocket(asyncio.StreamReaderProtocol):
         whole = int(_HEAD.size + size + 1)
         delivery = self._deliveries.get(channel)
         if delivery is not None and kind == FRAME_BODY:
-            self._of, self._left = delivery, size + 1
+            self._frame_delivery, self._left = delivery, size + 1
             return _HEAD.size
         if kind == FRAME_METHOD or (delivery is not None and kind == FRAME_HEADER):
             if len(data) < whole:
@@ -113,17 +113,17 @@ class NodeSocket(asyncio.StreamReaderProtocol):
                 self._connection.alarm = str(_read(data[:whole]).reason)
             elif method == _UNBLOCKED:
                 self._connection.alarm = None
-        self._of, self._left = None, whole
+        self._frame_delivery, self._left = None, whole
         return self._continue_frame(data)
 
     def _continue_frame(self, data: memoryview) -> int:
         """Consume more of the current frame, and return the number of bytes consumed."""
         part = data[: self._left]
         self._left -= len(part)
-        if self._of is None:
+        if self._frame_delivery is None:
             super().data_received(part)  # type: ignore[arg-type]  # it copies them
             return len(part)
-        delivery, carried = self._of, part if self._left else part[:-1]
+        delivery, carried = self._frame_delivery, part if self._left else part[:-1]
         delivery.parts.append(carried)
         delivery.left -= len(carried)
         if not self._left:

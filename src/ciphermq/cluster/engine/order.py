@@ -37,7 +37,7 @@ class SendingOrder:
     def __init__(self) -> None:
         self._last = 0
         self._channel: Channel | None = None
-        self._proven = False
+        self._channel_has_confirmed = False
         """Whether the current channel has confirmed any of this sender's messages."""
         self._unconfirmed: dict[int, bool] = {}
         """For each unconfirmed message, whether it must be sent alone."""
@@ -64,7 +64,7 @@ class SendingOrder:
         """
         while not channel.is_closed:
             if channel is not self._channel:
-                self._channel, self._proven = channel, False
+                self._channel, self._channel_has_confirmed = channel, False
                 self._send_again(*self._unconfirmed)
             elif number not in self._unsent:  # the message was sent before, and that attempt failed
                 self._send_again(number, *self._unsent)
@@ -86,7 +86,7 @@ class SendingOrder:
 
     def _is_next(self, number: int) -> bool:
         first = next(iter(self._unconfirmed)) == number
-        follows = self._proven and not self._unconfirmed[number]
+        follows = self._channel_has_confirmed and not self._unconfirmed[number]
         return next(iter(self._unsent)) == number and (first or follows)
 
     def _wake(self) -> None:
@@ -101,7 +101,7 @@ class SendingOrder:
         del self._unconfirmed[number]
         self._unsent.pop(number, None)
         if confirmed_on is not None and confirmed_on is self._channel:
-            self._proven = True
+            self._channel_has_confirmed = True
         self._wake()
 
 

@@ -136,7 +136,7 @@ class QueueReader:
         self._prefetch = 0
         """The total prefetch of this reader's RabbitMQ consumers, in batches."""
         self._stopped = False
-        self._least = prefetch
+        self._min_prefetch = prefetch
         self._unacked: dict[int, tuple[str, str]] = {}
         """For each unacknowledged delivery tag, the batch's id and sender."""
         self._unsettled: dict[int, DeliveredMessage] = {}
@@ -315,7 +315,7 @@ class QueueReader:
 
     def adjust(self) -> None:
         """Let RabbitMQ deliver as much as the present consumers can take."""
-        if not self._is_right(self._wanted()) and not self._adjusting and not self.closed:
+        if not self._prefetch_suffices(self._wanted()) and not self._adjusting and not self.closed:
             self._adjusting = True
             self._start(self._adjust())
 
@@ -353,10 +353,10 @@ class QueueReader:
             # Batches that wait for a retry must not use up the prefetch.
             credit += 1 << (waiting - 1).bit_length()
         fit = max(_MAX_PREFETCH_BYTES // self._largest, _MIN_PREFETCH)
-        wanted = min(max(credit, self._least), fit, most)
+        wanted = min(max(credit, self._min_prefetch), fit, most)
         return wanted and wanted + self.parked + min(self.unreadable, _MAX_UNREADABLE)
 
-    def _is_right(self, wanted: int) -> bool:
+    def _prefetch_suffices(self, wanted: int) -> bool:
         """Return whether the prefetch needs no change: it is high enough, or off if `wanted`
         is 0."""
         if not wanted:
@@ -372,7 +372,7 @@ class QueueReader:
         cancelling one, because RabbitMQ would redeliver the batches in transit to that consumer
         behind newer batches.
         """
-        if self._is_right(wanted):
+        if self._prefetch_suffices(wanted):
             return
         channel = await self._open()
         if not wanted:

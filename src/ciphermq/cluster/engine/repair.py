@@ -81,7 +81,7 @@ class TopologyRepair:
         """How many queues and exchanges RabbitMQ has lately refused to declare again."""
         return len(self._failures | self._earlier_failures)
 
-    async def _once(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _run_shared(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run `work` and return its result. Concurrent callers with the same `key` share
         one run."""
         task = self._running.get(key)
@@ -113,7 +113,9 @@ class TopologyRepair:
 
         With `rebind`, the queue's bindings are added again even if the queue exists.
         """
-        return await self._once(("queue", name, rebind), partial(self._queue, name, rebind=rebind))
+        return await self._run_shared(
+            ("queue", name, rebind), partial(self._queue, name, rebind=rebind)
+        )
 
     async def _queue(self, name: str, *, rebind: bool) -> bool:
         if name in self.own:
@@ -142,7 +144,9 @@ class TopologyRepair:
 
     async def route(self, exchange: str, queues: Sequence[str]) -> None:
         """Repair the route from `exchange` to `queues`, after RabbitMQ failed to route a batch."""
-        await self._once(("route", exchange, *queues), partial(self._route, exchange, set(queues)))
+        await self._run_shared(
+            ("route", exchange, *queues), partial(self._route, exchange, set(queues))
+        )
 
     async def _route(self, exchange: str, queues: set[str]) -> None:
         await self._topology.learn()
@@ -153,7 +157,7 @@ class TopologyRepair:
 
     async def exchange(self, name: str) -> None:
         """Declare an exchange again if it is missing, with all its bindings."""
-        await self._once(("exchange", name), partial(self._exchange, name))
+        await self._run_shared(("exchange", name), partial(self._exchange, name))
 
     async def _exchange(self, name: str) -> None:
         if await self._declarations.exists(ExchangeSpec(name)):

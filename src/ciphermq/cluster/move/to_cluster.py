@@ -218,7 +218,7 @@ class MoveToCluster:
         left: list[tuple[QueueEntry, Sealed]] = []
         for entry, sealed in zip(entries, loaded, strict=True):
             if isinstance(sealed, PayloadDamaged):
-                self._keep(entry, sealed)
+                self._leave_in_journal(entry, sealed)
             elif isinstance(sealed, BaseException):
                 raise sealed
             else:
@@ -235,7 +235,7 @@ class MoveToCluster:
                 if outcome is None:
                     self._moved(each[0])
                 elif isinstance(outcome, ResourceLimit):
-                    self._keep(each[0], outcome)
+                    self._leave_in_journal(each[0], outcome)
                 elif isinstance(outcome, Refused):
                     failed.append((each, outcome))
                 else:
@@ -263,7 +263,7 @@ class MoveToCluster:
         self._target.arrivals.arrived(entry.queue.spec.name, messages)
         self._progress.moved += messages
 
-    def _keep(self, entry: QueueEntry, reason: Exception) -> None:
+    def _leave_in_journal(self, entry: QueueEntry, reason: Exception) -> None:
         """Leave a batch that can never move in the journal, and log it."""
         _log.error(
             "a batch can't move, and stays in the journal",

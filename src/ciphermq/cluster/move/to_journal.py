@@ -115,12 +115,12 @@ class MoveToJournal:
         bound = set() if self._begun else {each.queue for each in bindings}
         for each in queues:
             if each.name in known and (self._batches[each.name] or each.name in bound):
-                await self._declare_left(each)
+                await self._declare_unless_replaced(each)
         if not self._begun:
             new = [each for each in queues if each.name not in known]
             await self._target.incoming.declare(new, exchanges, bindings)
 
-    async def _declare_left(self, spec: QueueSpec) -> None:
+    async def _declare_unless_replaced(self, spec: QueueSpec) -> None:
         """Declare a queue that may have been replaced here since the move began.
 
         If its settings differ, the existing queue gets the messages.
@@ -258,14 +258,14 @@ class MoveToJournal:
                     await self._store(name, found)
                     await reading.ack(tag)
                     count += len(found)
-                    self._count_out(name, found)
+                    self._subtract_moved(name, found)
                     self._target.arrivals.arrived(name, len(found))
                 self._batches[name] = max(0, self._batches[name] - reading.old_marks)
         except NotFound:  # somebody has deleted the queue in RabbitMQ
             self._batches[name] = 0
         return count
 
-    def _count_out(self, name: str, found: list[DeliveredMessage]) -> None:
+    def _subtract_moved(self, name: str, found: list[DeliveredMessage]) -> None:
         """Subtract moved messages from the count of the queue in which they were first counted."""
         for message in found:
             counted = name

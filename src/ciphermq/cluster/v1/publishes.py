@@ -43,7 +43,7 @@ class V1Publishes:
         """
         self._store = store
         self._publish_new = publish
-        self._turns = PublishSequencer(publisher)
+        self._sequencer = PublishSequencer(publisher)
         self._clock = clock
         self._window_ms = window_ms
         self._lookups: dict[MessageKey, asyncio.Future[bytes | None]] = {}
@@ -58,7 +58,7 @@ class V1Publishes:
         if known is None:
             known = self._lookups[key] = asyncio.get_running_loop().create_future()
             self._start("lookup", self._look_up)
-        return self._turns.submit(publish.client, publish, partial(self._publish, known))
+        return self._sequencer.submit(publish.client, publish, partial(self._publish, known))
 
     def _start(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
         """Start `work` unless it is already running. A running task also handles newly

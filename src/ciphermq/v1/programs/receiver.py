@@ -286,7 +286,7 @@ class V1Receiver:
                 continue
             settled.append(message.message_id)
         if fresh:
-            self._keep(list(fresh.values()))
+            self._save_and_show(list(fresh.values()))
         await self._acknowledge(connection, self._acks.send(settled, time.monotonic()))
 
     def _full(self, more: int) -> bool:
@@ -329,7 +329,7 @@ class V1Receiver:
                 raise MalformedBatch(f"its text is not UTF-8: {error.reason}") from error
         raise AssertionError("there is at least one cipher")
 
-    def _keep(self, messages: list[ReceivedMessage]) -> None:
+    def _save_and_show(self, messages: list[ReceivedMessage]) -> None:
         self._record.add(messages)
         self._latest = time.monotonic()
         for message in messages:

@@ -55,7 +55,7 @@ multi-byte characters."""
 # --- words ------------------------------------------------------------------------------------
 
 
-def _last(text: str) -> bytes:
+def _last_field(text: str) -> bytes:
     """Encode `text` as the last field of a line, where inner spaces are allowed."""
     if not text or text != text.strip(" ") or text.splitlines() != [text]:
         raise LocalProtocolError(f"{shortened(text)!r} can't stand at the end of a line")
@@ -93,7 +93,7 @@ def _json(message: bytes) -> bytes:
     return message
 
 
-def _harmless(reason: str, most: int = MAX_REASON) -> bytes:
+def _escaped_line(reason: str, most: int = MAX_REASON) -> bytes:
     """Shorten and escape `reason`, which may quote another client's text with line breaks in it."""
     text = "".join(
         each if each.isprintable() else repr(each)[1:-1] for each in shortened(reason, most)
@@ -113,7 +113,7 @@ class V1Word(NamedTuple):
 
 _NAME: Final = V1Word(bytes.decode, _word)
 _NAME_OR_NOTHING: Final = V1Word(bytes.decode, lambda text: _word(text) if text else b"")
-_REST: Final = V1Word(bytes.decode, _last)
+_REST: Final = V1Word(bytes.decode, _last_field)
 _ID: Final = V1Word(lambda word: check_message_id(word.decode()), _sent_id)
 _MESSAGES: Final = V1Word(bytes, _json)
 
@@ -289,7 +289,7 @@ def show_reply(reply: Reply) -> str:
         case _:
             prefix = next(prefix for prefix, kind in _REPLIES.items() if kind is type(reply))
             line = prefix.decode() + msgspec.structs.astuple(reply)[0]
-    return _harmless(line, MAX_LINE).decode()
+    return _escaped_line(line, MAX_LINE).decode()
 
 
 def encode_reply(reply: Reply) -> bytes:
@@ -309,13 +309,13 @@ def encode_reply(reply: Reply) -> bytes:
         case PublicKeyReply(public_key):
             return _PUBLIC_KEY + _word(public_key) + b"\n"
         case ErrorReply(reason, None):
-            return _FAILED + _harmless(reason) + b"\n"
+            return _FAILED + _escaped_line(reason) + b"\n"
         case ErrorReply(reason, message_id):
-            named = _harmless(message_id or "", MAX_V1_ID)
-            return _FAILED + _harmless(reason) + b" for message " + named + b"\n"
+            named = _escaped_line(message_id or "", MAX_V1_ID)
+            return _FAILED + _escaped_line(reason) + b" for message " + named + b"\n"
         case InvalidMessageReply(reason):
-            return _INVALID_MESSAGE + _harmless(reason) + b"\n"
+            return _INVALID_MESSAGE + _escaped_line(reason) + b"\n"
         case InvalidBatchReply(reason):
-            return _INVALID_BATCH + _harmless(reason) + b"\n"
+            return _INVALID_BATCH + _escaped_line(reason) + b"\n"
         case UnknownReply(text):
             raise LocalProtocolError(f"no server says {shortened(text)!r}")

@@ -48,11 +48,11 @@ class V1SkippedMessages:
         self._at_risk = 0
         """The number of the last message pushed before the latest confirmation. The receiver may
         have discarded the messages up to this one."""
-        self._waits = False
+        self._awaits_confirmation = False
         """Whether a confirmation is outstanding."""
         self._redelivered_at: float | None = None
         """When the latest redelivery was made, or None if an ack has come since."""
-        self._heard_at = 0.0
+        self._acked_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def acked(self, number: int | None) -> None:
@@ -62,7 +62,7 @@ class V1SkippedMessages:
             return
         now = asyncio.get_running_loop().time()
         redelivered_at, self._redelivered_at = self._redelivered_at, None
-        if self._waits:
+        if self._awaits_confirmation:
             self._reads_all = True
         elif redelivered_at is not None and number is not None and number > self._at_risk:
             self._discards = now - redelivered_at <= PROMPT
@@ -71,7 +71,7 @@ class V1SkippedMessages:
             self._reads_all = True
         else:
             self._read = number
-        self._heard_at, self._waits = now, True
+        self._acked_at, self._awaits_confirmation = now, True
         if self._reads_all:
             self.end()
 
@@ -79,7 +79,7 @@ class V1SkippedMessages:
         """Record that an ack was confirmed. `pushed` is the number of the newest pushed message."""
         if self._reads_all:
             return
-        self._at_risk, self._waits = pushed, False
+        self._at_risk, self._awaits_confirmation = pushed, False
         if self._discards:
             self._redeliver_next()
         elif self._timer is None and pushed > self._read:
@@ -96,7 +96,7 @@ class V1SkippedMessages:
 
     def _check_silence(self) -> None:
         self._timer = None
-        silent = asyncio.get_running_loop().time() - self._heard_at
+        silent = asyncio.get_running_loop().time() - self._acked_at
         if silent < SILENCE:
             self._check_in(SILENCE - silent)
         elif self._redelivered_at is not None and not self._discards:
