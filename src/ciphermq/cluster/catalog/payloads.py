@@ -233,7 +233,10 @@ class PostgresPayloads:
             return bool(await self._pool.ask(lambda each: each.fetchval(_STORE, *values)))
 
     async def delete(self, name: str) -> SharedPayload | None:
-        """Delete a payload whose manifest is in no queue; return its former row, or None."""
+        """Mark a payload as deleted, even if a queue still holds its manifest.
+
+        Return its former row, or None if there is no such payload or it has ended.
+        """
 
         async def delete(connection: Any) -> SharedPayload | None:
             async with connection.transaction():
