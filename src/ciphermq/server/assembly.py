@@ -35,12 +35,13 @@ _log = get_logger("server")
 def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None) -> Server:
     """Make a server with the configured engine and catalog, without starting it.
 
-    Without `logs` it logs no messages, and without `config` it doesn't reload its access rules.
-    Raises an error for faulty files before anything is opened for writing.
+    Without `logs` the server doesn't log individual messages, and without `config` it doesn't
+    reload its access rules. Raises an error for faulty files before anything is opened for writing.
     """
     check_cluster_extension(settings)
     shares_crls = _shares_crls(settings)
-    # A server that shares CRLs checks their dates once it has the database's.
+    # A server that shares CRLs may find newer ones in the database, so it checks their dates later,
+    # after it has read them.
     check_dates(settings, config, lists=not shares_crls)
     lender = SpaceLender()
     catalog = configured_catalog(settings, free_space=lender)
@@ -70,7 +71,7 @@ def check_dates(
 ) -> tls_state.TlsState:
     """Refuse to start with a wrong clock or an expired certificate: no client could connect.
 
-    `lists`: whether an expired CRL is refused, too. Returns what it has checked.
+    An expired CRL is refused too, unless `lists` is false. Returns the TLS state that was checked.
     """
     state = tls_state.load(settings.tls, renewed=tls_state.renewed_path(settings))
     if cache := crl_cache.crl_cache_path(settings, config, shared=_shares_crls(settings)):
@@ -102,7 +103,8 @@ def _engine_parts(settings: ServerSettings, catalog: Catalog, lender: SpaceLende
     file = MoveFile(storage.move_path)
     try:
         file.server_starts(kind)
-    except OSError as error:  # a server with a full disk must start, so that clients can receive
+    # Only log the error: a server with a full disk must start, so that clients can receive.
+    except OSError as error:
         _log.error("the note of the move can't be changed", reason=str(error))
     note = file.read()
     if kind == "embedded" and (note is None or not note.under_way):

@@ -32,7 +32,7 @@ _CHANGES: Final[Mapping[FrameType, str]] = {
     FrameType.DEAD_DROP: "dead letter dropped",
     FrameType.KEY_PUT: "key registered",
 }
-"""Recorded for every client."""
+"""The audit event for each request that changes something. These are recorded for every client."""
 
 _READS: Final[Mapping[FrameType, str]] = {
     FrameType.PEEK: "queue looked into",
@@ -43,8 +43,11 @@ _READS: Final[Mapping[FrameType, str]] = {
     FrameType.CHECK_ACCESS: "access checked",
     FrameType.PAGE: "link to the page made",
 }
-"""Recorded for administrators only. A program may send them every second, so repeated entries are
-summed up, as they are for any client."""
+"""The audit event for each request that only reads. These are recorded for administrators only.
+
+A program may send such requests every second, so repeated entries are summed up, as they are for
+any client.
+"""
 
 
 def record_connection(
@@ -63,14 +66,17 @@ def record_connection(
 def record_end(
     context: ServerContext, client: str, connection: ClientConnection, reason: CipherMQError | None
 ) -> None:
-    """Record that a client has disconnected; `reason`: why its connection broke."""
+    """Record that a client has disconnected. `reason` is the error if its connection broke."""
     lost = {} if reason is None else {"lost": reason.code}
     context.audit.note_client("disconnected", client, peer=connection.peer, **lost)
 
 
 def already_there(context: ServerContext, frame: Request) -> bool:
-    """Whether a request declares something that exists, as programs do at each start, or only
-    takes or returns a reply queue that is reused."""
+    """Return whether a request changes nothing that is worth an audit entry.
+
+    That is so if it declares something that exists, as programs do at each start, or if it only
+    takes or returns a reusable reply queue.
+    """
     if isinstance(frame, Delete):
         return frame.reuse and context.reply_queues.keeps(frame.queue or "")
     if not isinstance(frame, Declare):

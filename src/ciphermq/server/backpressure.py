@@ -9,8 +9,11 @@ from ciphermq._common import limits
 from ciphermq.server.engine.interface import Engine
 
 MAX_PENDING_BYTES: Final = 64 * limits.MIB
-"""Published bytes that are not yet on disk, of all connections. Above it the broker doesn't read
-from publishers. This is eight journal writes, and a fast disk needs about 10 ms for each."""
+"""Maximum published bytes, over all connections, that are not yet on disk.
+
+Above this limit the broker stops reading from publishers. It is the size of eight journal writes,
+and a fast disk needs about 10 ms for each.
+"""
 
 
 class ReadPause:

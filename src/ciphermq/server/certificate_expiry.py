@@ -33,7 +33,8 @@ async def end_expired_sessions(
                 disconnect(session, f"its certificate expired on {dates.to_text(expiry_ms)}")
             if count % RECHECK_SLICE == 0:
                 await asyncio.sleep(0)
-        # One timer for each session would miss a clock that is set, or a machine that is suspended.
+        # Poll the wall clock. A timer for each session would fire at the wrong time after the clock
+        # is set or the machine is suspended.
         now_ms = context.now_ms()
         next_ms = min([now_ms + limits.TRUST_POLL * 1000, *expiries.values()])
         await asyncio.sleep((next_ms - now_ms) / 1000)

@@ -32,16 +32,21 @@ from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.transport.tls_connection import TlsConnection
 
 MAX_CLIENTS: Final = 20_000
-"""Clients whose last handshake is remembered, at about 1 KiB each. Beyond that, the one that has
-been disconnected for longest is forgotten."""
+"""Maximum clients whose last handshake is remembered, at about 1 KiB each.
+
+Beyond this limit, the client that has been disconnected for longest is forgotten.
+"""
 
 RETIRED_AFTER_MS: Final = 7 * dates.DAY_MS
 """A client that has not renewed its certificate this long after the expiry counts as retired.
 Otherwise its alert would never end."""
 
 _AUTOMATED_MS: Final = 2 * dates.DAY_MS
-"""Certificates with a shorter lifetime get no warning. Programs renew them, and a connection
-outlives them, so the broker sees expired ones although all is well."""
+"""Certificates with a shorter lifetime than this get no expiry warning.
+
+Programs renew such certificates, and connections outlive them, so the broker sees expired ones
+although all is well.
+"""
 
 _ALERT_MS: Final = 14 * dates.DAY_MS
 """How long before an expiry the alert rules fire."""
@@ -66,7 +71,7 @@ class CertificateDates(NamedTuple):
 
     @classmethod
     def parse(cls, der: bytes) -> CertificateDates:
-        """Raises `CertificateError`."""
+        """Parse a DER certificate. Raises `CertificateError` if it is malformed."""
         certificate = names.load(der)
         return cls(
             der,
@@ -86,11 +91,15 @@ class CertificateDates(NamedTuple):
 
     @property
     def order(self) -> tuple[int, int]:
-        """A later certificate may expire sooner, if lifetimes were shortened."""
+        """The sort key that tells which of two certificates is newer.
+
+        The start date comes first, because a newer certificate may expire sooner if lifetimes were
+        shortened.
+        """
         return self.not_before_ms, self.not_after_ms
 
     def renews(self, other: CertificateDates, *, any_key: bool = False) -> bool:
-        """Whether this is a later certificate for the same key, or for `any_key`."""
+        """Whether this certificate is newer than `other` and, unless `any_key`, has its key."""
         return (any_key or self.subject_key == other.subject_key) and self.order > other.order
 
 
@@ -102,7 +111,10 @@ class _Presented:
     connections: int = 0
     connected_ms: int = 0
     was_shown: bool = True
-    """False: the certificate only waits for its client, whose key record still expires."""
+    """False for a certificate that the CA has renewed, but the client has not connected with.
+
+    The client's key record then still expires with the old certificate.
+    """
 
 
 class KeyDates(NamedTuple):
@@ -112,7 +124,7 @@ class KeyDates(NamedTuple):
     certificate: CertificateDates | None = None
     not_after_ms: int | None = None
     fault: str = ""
-    """Why the record can't be read."""
+    """Why the record can't be read, or empty if it was read."""
 
 
 class MonitoredClient(NamedTuple):
@@ -120,22 +132,24 @@ class MonitoredClient(NamedTuple):
 
     name: str
     certificate: CertificateDates | None
-    """The first to expire among the certificates that it uses."""
+    """Of the certificates that the client uses, the one that expires first."""
     revoked: bool
     connections: int
     connected_ms: int | None
-    """When it last connected."""
+    """When the client last connected."""
     key: KeyDates | None
 
     def expiry_ms(self, now_ms: int) -> int | None:
-        """When its certificate expires; None if that is nothing to monitor."""
+        """Return when the client's certificate expires, or None if it needs no monitoring."""
         if self.certificate is None or self.revoked or group_owner(self.name) is not None:
-            return None  # a group's record has the certificate of its owner, who is monitored
+            # A group's record carries its owner's certificate, which is monitored under the owner's
+            # name.
+            return None
         end_ms = self.certificate.not_after_ms
         return end_ms if self.connections or now_ms < end_ms + RETIRED_AFTER_MS else None
 
     def is_expiring(self, now_ms: int) -> bool:
-        """Whether an operator must renew its certificate now."""
+        """Whether an operator must renew the client's certificate now."""
         if self.certificate is None or self.expiry_ms(now_ms) is None:
             return False
         return now_ms >= self.certificate.warn_from_ms
@@ -144,8 +158,8 @@ class MonitoredClient(NamedTuple):
 def first_expiry_ms(clients: list[MonitoredClient], now_ms: int) -> int | None:
     """Return the earliest expiry among `clients`, for the alert rules.
 
-    A certificate that lasts for days only counts once it is expiring, or the alert would always
-    fire.
+    A certificate that expires within `_ALERT_MS` counts only once it needs renewing. Otherwise
+    certificates that are valid for just a few days would keep the alert firing.
     """
     ends = (
         end_ms
@@ -163,12 +177,12 @@ class ClientCertificates:
         self._context = context
         self._tls = tls
         self._presented: dict[str, dict[bytes, _Presented]] = {}
-        """By client: the certificates of its open connections, and that of its last one."""
+        """For each client, the certificates of its open connections and of its last connection."""
         self._offline: dict[str, None] = {}
         """The clients in `_presented` without a connection, the longest disconnected first."""
         self._keys: dict[str, KeyDates] = {}
         self._published: dict[bytes, CertificateDates] = {}
-        """By key, the certificates that the CA has renewed on request."""
+        """The certificates that the CA has renewed on request, by public key."""
         self._reading: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
 
@@ -247,7 +261,7 @@ class ClientCertificates:
     # --- results ------------------------------------------------------------------------------
 
     async def clients(self) -> list[MonitoredClient]:
-        """Return all known clients and groups, without delaying messages."""
+        """Return all known clients and groups. Yields to the event loop, so messages don't wait."""
         await self.refresh()
         found = []
         for count, name in enumerate({**self._keys, **self._presented}, 1):
@@ -271,8 +285,10 @@ class ClientCertificates:
         )
 
     def _renewed(self, presented: _Presented) -> _Presented:
-        """A client that has left is at another server, or takes its next certificate when it
-        returns."""
+        """Replace a disconnected client's certificate with its renewal, if the CA has issued one.
+
+        Such a client is either at another server, or will fetch the renewal when it returns.
+        """
         new = self._published.get(presented.certificate.subject_key)
         if presented.connections or new is None or not new.renews(presented.certificate):
             return presented
@@ -290,7 +306,7 @@ class ClientCertificates:
     def expiring(self) -> list[MonitoredClient]:
         """Return the clients whose certificates must be renewed, the most urgent first.
 
-        Key records count as they were last read, a minute ago at most.
+        This uses the key records as they were last read, at most a minute ago.
         """
         now_ms = self._context.now_ms()
         due = {
@@ -323,7 +339,7 @@ class ClientCertificates:
         return found
 
     async def _watch(self) -> None:
-        """Log the warnings every day, and when another client has become expiring."""
+        """Log the warnings every day, and whenever a further client needs to be renewed."""
         logged: set[str] = set()
         logged_at = 0.0
         while True:
@@ -349,7 +365,8 @@ def _in_use(
         yield recorded
     for each in presented:
         # A running client loads a renewed certificate and registers its key again, but keeps its
-        # connection. An old certificate that connects after that is on another machine.
+        # connection. So the old certificate counts as in use only if it connected after that
+        # registration, which means that another machine still has it.
         replaced = recorded.renews(each.certificate, any_key=any_key)
         if not replaced or each.connected_ms > key.entry.stored_ms:
             yield each.certificate

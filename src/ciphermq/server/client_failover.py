@@ -1,14 +1,15 @@
 """Makes clients fail over to another server of the cluster when this one can't serve them.
 
-A client tries the addresses of its URL in a random order. A server without its queues closes its
-connections, and refuses a new one whose HELLO says that the client has other servers to try. It
-accepts the rest, since operators need STATUS, and closes each that needs a queue after a delay.
-That delay is the back-off of clients while all servers are cut off. It also limits how often older
-clients, which say nothing of other servers, repeat their random choice.
+A client tries the addresses of its URL in a random order. A server that can't reach its queues
+closes its connections, and refuses a new connection if the HELLO says that the client has other
+servers to try. It accepts all other connections, since operators need STATUS, but closes each one a
+short delay after it asks for a queue. While all servers are cut off, that delay acts as the
+clients' back-off. It also limits how often older clients, whose HELLO doesn't mention other
+servers, repeat their random choice.
 
-A server without the catalog still serves most requests, and may be a client's only address. So it
-refuses no connection. It asks those clients to reconnect whose requests have failed, and repeats
-that until they have chosen another server.
+A server that can't reach the catalog still serves most requests, and may be a client's only
+address, so it refuses no connection. When a client's requests fail, the server asks that client to
+reconnect, and repeats this until the client has chosen another server.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from ciphermq.transport.tls_connection import TlsConnection
 
 _OUTAGE_INTERVAL: Final = 0.25
 _CATALOG_INTERVAL: Final = 3.0
-"""The fewest seconds between two requests that a client reconnect because of the catalog."""
+"""Minimum seconds between two requests that a client reconnect because the catalog is down."""
 _MIN_CLOSE_DELAY: Final = 0.25
 _MAX_CLOSE_DELAY: Final = 4.0
 _NO_CATALOG: Final = "this server can't use the database, and another server can"
@@ -56,7 +57,11 @@ class ClientFailover:
             CutOffSession(self._context, FrameConnection(connection), client, self._close_delay)
 
     def _close_delay(self) -> float | None:
-        """Short at first, so that an older client makes about ten choices in five seconds."""
+        """Return how long to wait before closing a connection, or None if there is no outage.
+
+        The delay is short at first, so that an older client tries about ten servers in five
+        seconds.
+        """
         if self._outage_since is None or self._health.outage() is None:
             return None
         lasted = asyncio.get_running_loop().time() - self._outage_since

@@ -23,7 +23,7 @@ class ClientConnection(Protocol):
     @property
     def peer_certificate(self) -> bytes: ...
     def close(self, reason: str, code: str) -> None:
-        """Send everything left, then close."""
+        """Send all buffered data, then close the connection."""
 
     def abort(self, error: CipherMQError | None = None) -> None:
         """Close at once."""

@@ -1,4 +1,4 @@
-"""The seam at which the cluster extension gives a server its engine, CRL sharing and moves."""
+"""The interface through which the cluster extension adds its engine, CRL sharing and moves."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _NAME: Final = "cluster"
 
 
 class EngineParts(NamedTuple):
-    """A server's engine, with what watches it and what moves messages into it."""
+    """A server's engine, with its optional monitor, health check and move from the other engine."""
 
     engine: Engine
     monitor: ClusterMonitor | None = None
@@ -55,13 +55,13 @@ class ClusterExtension(Protocol):
         limits: BrokerLimits,
         note: MoveNote | None,
     ) -> EngineParts:
-        """Build the configured engine, and the move to it if `note` has one under way.
+        """Build the configured engine and, if `note` records an unfinished move, that move.
 
         `embedded` is the engine of this server's journal. Nothing is started.
         """
 
     def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:
-        """Return what shares CRLs with the other servers of this catalog."""
+        """Return a factory for the object that shares CRLs with this catalog's other servers."""
 
     async def check_config(self, section: EngineSection) -> PolicyCheck:
         """Check RabbitMQ's policies; raise `ConfigError` if a server couldn't use `section`."""

@@ -1,4 +1,4 @@
-"""What the cluster extension adds to a server. A single broker has none of these parts."""
+"""The interfaces of the parts that the cluster extension adds. A single broker has none of them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class ClusterHealth(Protocol):
     """Says when a server's clients should use another server."""
 
     def outage(self) -> str | None:
-        """Return why this server has been without its queues for long; None if it has not."""
+        """Return why this server has long been unable to reach its queues, or else None."""
 
     async def lacks_catalog_alone(self) -> bool:
         """Whether this server can't use the catalog, and another server says that it can."""
@@ -53,29 +53,35 @@ class CrlSharing(Protocol):
 MakeCrlSharing = Callable[
     [TlsReloader, Callable[[], int], Callable[[], Awaitable[None]]], CrlSharing
 ]
-"""Takes the server's TLS state, its clock, and a callback for when a newer CRL is in use."""
+"""A factory for `CrlSharing`.
+
+It takes the server's `TlsReloader`, its clock, and a callback to run when a newer CRL is in use.
+"""
 
 
 class EngineMove(Protocol):
-    """Brings messages from another engine to the server's, while it serves clients."""
+    """Moves messages from the former engine into the current one while clients are served."""
 
     async def copy_catalog(self) -> None:
-        """Copy what the server's catalog lacks; called when that is started."""
+        """Copy the entries that the server's catalog lacks. Called once the catalog has started."""
 
     async def start(self, on_failure: Callable[[Exception], None]) -> None:
-        """Begin; called when the engine is started, before clients can connect.
+        """Start the move. Called after the engine has started, before clients can connect.
 
-        `on_failure` is called if the move can't go on before the next start.
+        `on_failure` is called if the move can't continue until the server is restarted.
         """
 
     async def finish_queues(self) -> None:
         """Finish the queues that are partly moved, so that the move can be reversed cleanly.
 
-        Called while clients go on; `stop` follows.
+        Clients are still being served during this call. `stop` is called next.
         """
 
     async def stop(self) -> None:
-        """Stop, before the engine does, also after a failed start. The next start goes on."""
+        """Stop the move. The server's next start resumes it.
+
+        Called before the engine stops, and also after a failed start.
+        """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""Sends CONFIRM frames: they answer numbered frames in order, many with one frame."""
+"""Sends CONFIRM frames. One CONFIRM answers many numbered frames, in their order."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from ciphermq.transport.frame_connection import FrameConnection
 class ConfirmBatcher:
     """Confirms a connection's publishes, or its acks.
 
-    A CONFIRM covers all numbers up to its own, so none is sent beyond a number that still waits.
-    Everything settled within one iteration of the event loop shares one frame.
+    A CONFIRM covers all numbers up to its own, so it can only go as far as the first number that is
+    not settled yet. Everything settled within one iteration of the event loop shares one frame.
     """
 
     def __init__(
@@ -25,16 +25,21 @@ class ConfirmBatcher:
         on_idle: Callable[[], None],
         held: Collection[object] = (),
     ) -> None:
-        """`on_idle` is called whenever nothing waits any more. While `held` is not empty, a CONFIRM
-        may linger until the next frame, since the client does not wait for it."""
+        """Create a batcher that calls `on_idle` whenever no frame is left unanswered.
+
+        `held` contains the client's unacked deliveries. While there are any, the client isn't
+        waiting for the CONFIRM, so the CONFIRM may linger and go out with the next frame.
+        """
         self._connection = connection
         self._kind = kind
         self._on_idle = on_idle
         self._held = held
         self._loop = asyncio.get_running_loop()
         self.waiting: deque[int] = deque()
-        """The frames that no CONFIRM covers yet, even if they are settled. Each is appended when
-        it is received."""
+        """The numbers of the received frames that no CONFIRM covers yet, settled or not.
+
+        The caller appends each number when its frame arrives.
+        """
         self._settled: dict[int, bool] = {}
         self._reached = 0
         self._sent = 0
@@ -43,7 +48,8 @@ class ConfirmBatcher:
     def settle(self, number: int, *, confirmed: bool = True, urgent: bool = False) -> None:
         """Settle `number`; `confirmed` is false if another frame (RETURN) has answered it.
 
-        `urgent`: write the CONFIRM at once, unless other numbers wait that could share it.
+        With `urgent`, the CONFIRM is written at once, unless other numbers are waiting that could
+        share it.
         """
         self._settled[number] = confirmed
         waiting, settled = self.waiting, self._settled

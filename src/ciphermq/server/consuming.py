@@ -66,7 +66,7 @@ class SentDelivery(msgspec.Struct, frozen=True, gc=False):
 
 
 class ConsumerHandler:
-    """Handles a connection's deliveries; it is their `EngineSink` and `owner`."""
+    """Handles a connection's deliveries. For the engine, it is their `EngineSink` and `owner`."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class ConsumerHandler:
         self._full = False
         self._starting = 0
         self._switches: dict[int, int] = {}
-        """By consumer, until its CONSUME is answered: see `Ok.switches`."""
+        """Each new consumer's value for `Ok.switches`, stored until its CONSUME is answered."""
         self.consumers: dict[int, ListedConsumer] = {}
         self._ended = False
         self.stopping = False
@@ -114,7 +114,7 @@ class ConsumerHandler:
 
     @property
     def writable(self) -> bool:
-        """Whether the client takes more deliveries, because it reads and settles them."""
+        """Whether the client can take more: it is reading, and has few enough unacked batches."""
         self._full = len(self._held) >= limits.MAX_UNACKED_BATCHES
         return self._connection.writable and not (self._full or self.stopping or self._ended)
 
@@ -172,8 +172,8 @@ class ConsumerHandler:
     def end(self, *, lost: bool = False) -> None:
         """Stop delivering, and return unacked messages to their queues.
 
-        `lost`: the connection broke. While the broker itself stops, this is not counted against the
-        messages.
+        `lost` says that the connection broke, which counts against its unacked messages as a
+        consumer crash, unless the broker itself is stopping.
         """
         self._ended = True
         for number in list(self.consumers):
@@ -221,7 +221,7 @@ class ConsumerHandler:
         except BaseException:
             self._starting -= 1
             raise
-        if self._ended:  # ended while the engine started the consumer
+        if self._ended:  # the connection ended while the engine started the consumer
             context.engine.release(self)
         elif not self._may_consume(frame.queue):  # the access rules have changed meanwhile
             await context.engine.cancel(number, release=True)
@@ -229,7 +229,8 @@ class ConsumerHandler:
             self._early.pop(number, None)
             self._require_consume(frame.queue)
         if before is not None:
-            # A consumer that is there already may go on taking messages without a switch.
+            # Report one switch fewer if the queue has a consumer already, because that consumer may
+            # go on taking messages without raising the count.
             self._switches[number] = before.switches - bool(before.switches and before.consumers)
         return number
 
@@ -239,19 +240,22 @@ class ConsumerHandler:
         self._context.access.require(self._client, Action.CONSUME, self._context.queue(queue))
 
     def _is_undecided(self, queue: str) -> bool:
-        """Whether the client may not consume a queue only until its group's record is read."""
+        """Whether the client is refused a group's queue while the group's record can't be read."""
         return self._context.keys.members_unknown(queue) and not self._may_consume(queue)
 
     def _may_consume(self, queue: str) -> bool:
         return self._context.access.decide(self._client, Action.CONSUME, self._context.queue(queue))
 
     async def end_forbidden(self) -> None:
-        """End the consumers of queues that the client may not consume any more, and requeue the
-        messages that it has fetched from them."""
+        """End the consumers of queues that the client may no longer consume.
+
+        Messages that the client has fetched from those queues are requeued.
+        """
         for consumer in self.consumers.values():
             if self._is_undecided(consumer.queue):
-                # A cancelled consumer ends its receiver for good. After a closed connection, a
-                # client consumes again as soon as it can, perhaps at another server.
+                # The refusal may be temporary, and cancelling a consumer would end its receiver for
+                # good. So we close the connection: the client then consumes again as soon as it
+                # can, perhaps at another server.
                 self.end()
                 self._connection.close(str(_members_unknown(consumer.queue)), Unavailable.code)
                 return
@@ -273,7 +277,7 @@ class ConsumerHandler:
     def answer(self, frame: Consume, number: int) -> Ok:
         """Return the answer to CONSUME, with the queue's settings that the client needs."""
         info, switches = self._context.engine.queue(frame.queue), self._switches.pop(number, None)
-        if info is None:  # it was deleted
+        if info is None:  # the queue has been deleted
             return Ok(request=frame.request, result=number)
         return Ok(
             request=frame.request,
@@ -318,8 +322,8 @@ class ConsumerHandler:
     async def fetch(self, frame: Fetch) -> int:
         """Deliver up to `frame.messages` messages, rounded up to whole batches; return how many.
 
-        It fetches one batch at a time, so that the broker holds no more for a client that doesn't
-        read.
+        Batches are fetched one at a time, so that they don't pile up in the broker's memory when a
+        client doesn't read.
         """
         context = self._context
         self._require_consume(frame.queue)
@@ -330,7 +334,7 @@ class ConsumerHandler:
             deliveries = await context.engine.fetch(
                 frame.queue, client=self._client, owner=self, messages=1
             )
-            if self._ended:  # ended while the batch was fetched
+            if self._ended:  # the connection ended while the batch was fetched
                 context.engine.release(self)
                 break
             if not deliveries:
@@ -407,14 +411,15 @@ class ConsumerHandler:
     def _settle_transient(
         self, tag: int, bits: Bitmap | None, error: MessageDropped | None
     ) -> SentDelivery | None:
-        if tag in self._held:  # otherwise it is settled, or another connection's
+        # An unknown delivery is settled already, or belongs to another connection.
+        if tag in self._held:
             self._context.transient.settle(tag, bits, error)
         return self._settle(tag, bits)
 
     def _settle(self, tag: int, bits: Bitmap | None) -> SentDelivery | None:
-        """Note that the client has settled messages of a delivery; with `bits` None, all of them.
+        """Mark the messages `bits` of a delivery as settled, or all of them if `bits` is None.
 
-        Returns the messages that it had not settled before.
+        Returns the messages that this call has newly settled, or None for an unknown `tag`.
         """
         held = self._held.get(tag)
         if held is None:
@@ -431,9 +436,9 @@ class ConsumerHandler:
         self._forget(*[tag for tag, held in self._held.items() if held.consumer == consumer])
 
     def _forget(self, *tags: int) -> None:
-        """Count these deliveries as settled, and go on delivering if there were too many."""
+        """Forget these deliveries. If too many were unacked until now, resume delivering."""
         for tag in tags:
-            if tag >= FIRST_TAG:  # drops only what is not settled
+            if tag >= FIRST_TAG:  # Only the unsettled messages of a transient delivery are dropped.
                 self._context.transient.settle(tag, None, MessageDropped(_STOPPED))
             del self._held[tag]
         if self._full and len(self._held) < limits.MAX_UNACKED_BATCHES:

@@ -41,8 +41,11 @@ from ciphermq.server.transient import TransientQueues
 from ciphermq.transport.tls_connection import TlsConnection
 
 RECHECK_SLICE: Final = 64  # limit
-"""Connections that are checked against new certificate files before the event loop goes on. Each
-takes 2 µs, or 0.4 ms when the CA was replaced."""
+"""Connections that are checked against new certificate files before the check yields to the event
+loop.
+
+Each connection takes 2 µs, or 0.4 ms if the CA was replaced.
+"""
 
 
 class ProtocolExtension(Protocol):
@@ -63,10 +66,10 @@ class ProtocolExtension(Protocol):
         *,
         duplicate: bool,
     ) -> None:
-        """Record such a message in the log and the catalog, once the engine has stored it."""
+        """Record a message of this protocol in the log and the catalog, once it is stored."""
 
     async def trace(self, context: ServerContext, message_id: str) -> dict[str, Any] | None:
-        """Return the catalog's row about such a message, or None if it is unknown."""
+        """Return the catalog's row about a message of this protocol, or None if it is unknown."""
 
 
 PROTOCOLS: Final = Seam[ProtocolExtension]("server_protocols")
@@ -94,7 +97,7 @@ class ServerContext:
     max_payload: int = 0
     """The largest payload that clients may send in chunks, in bytes."""
     v1: ProtocolExtension | None = None
-    """None unless the settings enable CipherMQ 1.x."""
+    """The extension that serves CipherMQ 1.x, or None unless the settings enable it."""
     counters: Counters = field(
         default_factory=lambda: Counters(
             "publishes", "publishes_confirmed", "publishes_returned", "deliveries", "acks", "nacks"
@@ -105,17 +108,17 @@ class ServerContext:
     refusals: Refusals = field(default_factory=lambda: Refusals(lambda: 0))
     refusal_log: RefusalLog = field(default_factory=RefusalLog)
     refusal_observers: list[Callable[[str, Refused], None]] = field(default_factory=list)
-    """Each is called with a client's id and a refusal that is sent to that client."""
+    """Callbacks that get the client's id and the error whenever a client is sent a refusal."""
     audit: AuditTrail = field(default_factory=NoTrail)
     """Records who did what."""
     sessions: dict[ClientSession, None] = field(default_factory=dict)
     reply_queues: ReplyQueues = field(default_factory=ReplyQueues)
     key_services: KeyServiceWatch = field(default_factory=lambda: KeyServiceWatch({}))
     crls: CrlIntake | None = None
-    """None: the server takes no CRLs from clients."""
+    """Accepts newer CRLs from clients. None if this server doesn't accept any."""
 
     def refused(self, client: str, error: Refused) -> None:
-        """Count a refusal that is sent to a client, and log it if it is one of access."""
+        """Count a refusal that is sent to a client, and also log it if access was refused."""
         if isinstance(error, AccessRefused):
             self.refusals.remember(client, error.code, str(error))
             self.refusal_log.note(client, str(error))
@@ -131,11 +134,12 @@ class ServerContext:
         info = self.engine.queue(name)
         if info is not None:
             return self.resource(info.spec)
-        # A sender that is deployed before its subscriber gets `Unroutable`, not `AccessRefused`.
+        # A sender may be deployed before the subscriber has created its topic queue. Treating the
+        # name as an inbox gives that sender `Unroutable`, not `AccessRefused`.
         if (subscriber := topic_subscriber(name)) is not None:
             return Resource(ResourceKind.INBOX, name, subscriber)
-        # A dead-letter queue is made with its first dead letter. Its future owner gets `NotFound`,
-        # not `AccessRefused`.
+        # A dead-letter queue is only created with its first dead letter. Until then we use the
+        # source queue's owner, so that the owner gets `NotFound`, not `AccessRefused`.
         source = self.engine.queue(name.removeprefix(DEAD_PREFIX))
         return Resource(ResourceKind.QUEUE, name, "" if source is None else source.spec.owner)
 
@@ -160,12 +164,14 @@ class ServerContext:
         if info is not None and info.spec.inbox:
             return self.resource(info.spec)
         if info is not None and topic_subscriber(name) not in (None, info.spec.owner):
-            # An older release has let another client declare it, and it stays a plain queue.
+            # The name is that of a subscriber's topic queue, but an older release let another
+            # client declare it. So it stays a plain queue.
             return self.resource(info.spec)
         resource = queue_to_declare(name, client)
         if info is None and await self.keys.registered(name):
-            # The inbox of that client was deleted. If another client declared a queue in its place,
-            # it would get batches sealed for the first client, and could destroy them by acking.
+            # The name belongs to a registered client whose inbox was deleted. If another client
+            # declared a queue in its place, it would get batches sealed for the first client, and
+            # could destroy them by acking.
             raise AccessRefused(
                 f"{name!r} can't be declared: it is the inbox of the client of that name, or the "
                 "queue of that group, and exists as soon as its key is registered"

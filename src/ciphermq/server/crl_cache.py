@@ -1,7 +1,7 @@
 """The file in the data directory that caches the CRLs from other servers and from clients.
 
-With self-renewal, every CRL comes that way. So the cache has a copy that outlasts the data
-directory, beside the list of names.
+With self-renewal, every CRL arrives from a client or another server, so losing the cache would lose
+revocations. The cache therefore has a copy outside the data directory, beside the list of names.
 """
 
 from __future__ import annotations
@@ -33,11 +33,12 @@ def copy_paths(settings: ServerSettings, config: Path | None) -> list[Path]:
 
 
 def crl_cache_path(settings: ServerSettings, config: Path | None, *, shared: bool) -> Path | None:
-    """Return the cache's path if CRLs are `shared` with other servers, or if the cache or its copy
-    exists.
+    """Return the cache's path, or None if this server needs no cache.
 
-    A server that has left a cluster, or has adopted a client's CRL, may have newer CRLs there than
-    in its `crl_path`.
+    A cache is needed if CRLs are `shared` with other servers, or if the cache or its copy exists.
+
+    A server that has left a cluster, or has adopted a client's CRL, may have newer CRLs in the
+    cache than in its `crl_path`.
     """
     path = settings.storage.directory / CRL_CACHE
     exists = any(map(os.path.exists, [path, postdated_path(path), *copy_paths(settings, config)]))
@@ -47,7 +48,7 @@ def crl_cache_path(settings: ServerSettings, config: Path | None, *, shared: boo
 def use_cached_crls(
     verifier: ChainVerifier, cache: Path, copies: Sequence[Path], now: int | None = None
 ) -> None:
-    """Merge the cached CRLs, which have been in use, with those of `verifier`."""
+    """Merge the CRLs that were cached before the last stop into `verifier`."""
     now = now_ms() if now is None else now
     verifier.resume(_read([cache, *filter(os.path.exists, copies)], verifier), now)
     aside = filter(os.path.exists, map(postdated_path, [cache, *copies]))
@@ -65,9 +66,10 @@ def _read(paths: Iterable[Path], verifier: ChainVerifier) -> list[RevocationList
 
 
 def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
-    """Write `crls` to the first of `copies` that allows it.
+    """Write `crls` to the first path in `copies` that can be written.
 
-    If none does, the marker has no copy either, and the broker has warned of that at its start.
+    If no path can be written, the data directory's marker has no copy either, and the broker has
+    already warned of that at its start.
     """
     for path in copies:
         try:
@@ -80,15 +82,16 @@ def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
 
 
 def write_set_aside(cache: Path, copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
-    """Store the CRLs that are set aside with `crls`. Raises `IdentityError`."""
+    """Store the CRLs that each of `crls` has set aside. Raises `IdentityError`."""
     if aside := [each for crl in crls for each in crl.set_aside]:
         write_copy([postdated_path(path) for path in copies], aside)
         crl_file.write(postdated_path(cache), aside)
 
 
 def postdated_path(cache: Path) -> Path:
-    """The file for the CRLs that are set aside, mostly for a date in the future."""
-    # A file of its own, since earlier releases would use such a CRL in place of the valid one.
+    """Return the file for CRLs that are set aside, usually because they are dated in the future."""
+    # These CRLs need a separate file: if they were in the cache, earlier releases would use them in
+    # place of the valid CRL.
     return cache.with_name(cache.name + ".postdated")
 
 
@@ -106,7 +109,8 @@ def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> Non
     use_cached_crls(verifier, cache, copy_paths(settings, config))
     if verifier.revocation_lists is not before:
         crl_file.write(target, verifier.revocation_lists)
-    # Earlier releases refuse a backup with this file, so it is there only if it must be.
+    # Earlier releases refuse a backup that contains this file. So we write it only if a CRL that is
+    # set aside revokes further certificates.
     if aside := [
         each
         for crl in verifier.revocation_lists

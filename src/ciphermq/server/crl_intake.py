@@ -1,7 +1,7 @@
 """Takes newer CRLs from clients.
 
 A broker that was restored from a backup has an old CRL, and admits clients that were revoked since.
-Other clients have the newer one. Any of them may forward it, since it needs no trust: a CRL
+Other clients have the newer one. Any client may forward its CRL, and need not be trusted: a CRL
 counts only if one of the broker's CAs has signed it, and `crl_merge` decides what follows from it.
 """
 
@@ -31,17 +31,22 @@ class CrlIntake:
         now_ms: Callable[[], int],
         changed: Callable[[], Awaitable[None]],
     ) -> None:
-        """`store`: the file that caches them for the next start. `changed` is called when a newer
-        CRL is in use."""
+        """Create the intake. `store` is the file that caches the CRLs for the next start.
+
+        `changed` is called when a newer CRL is in use.
+        """
         self._tls = tls
         self._store = store
         self._now_ms = now_ms
         self._changed = changed
         self._verifying = asyncio.Lock()
-        """One at a time: a CRL may have megabytes, and clients must not occupy all threads."""
+        """Lets one CRL be verified at a time.
+
+        A CRL may have megabytes, and clients must not be able to occupy all threads.
+        """
 
     def numbers(self) -> dict[str, int]:
-        """The number of the CRL in use, by CA, as HELLO has it."""
+        """Return the number of the CRL in use for each CA, in the form that HELLO carries."""
         return {
             crl.issuer_id: min(crl.number, LARGEST_NUMBER)
             for crl in self._tls.verifier().revocation_lists
@@ -50,8 +55,8 @@ class CrlIntake:
     async def take(self, client: str, der: bytes) -> bool:
         """Merge this CRL with those in use, and return whether it changed anything.
 
-        Raises `BadRequest` if it is no current CRL of the broker's CAs. The revocations of one that
-        has expired or is dated in the future count all the same.
+        Raises `BadRequest` unless the CRL is current and signed by one of the broker's CAs. If it
+        has only expired or is dated in the future, its revocations still take effect.
         """
         try:
             async with self._verifying:

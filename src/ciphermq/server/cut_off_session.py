@@ -14,7 +14,7 @@ from ciphermq.server.session import Session
 from ciphermq.transport.frame_connection import FrameConnection
 
 _NO_QUEUES: Final = "the server is cut off from RabbitMQ; its log and /health/ready have the reason"
-"""One text for all causes: a client needs no node's address."""
+"""The same text is used for all causes, because a client needs no node's address."""
 
 _LOCAL: Final = frozenset(
     {
@@ -29,7 +29,7 @@ _LOCAL: Final = frozenset(
         FrameType.STATUS,
     }
 )
-"""The frames that are no reason to leave this server."""
+"""The frames that this server can handle by itself, so the client need not leave for them."""
 _FOR_THE_CATALOG: Final = frozenset(
     {
         FrameType.KEY_GET,
@@ -42,21 +42,27 @@ _FOR_THE_CATALOG: Final = frozenset(
         FrameType.UPDATE,
     }
 )
-"""These are handled, but the client must still leave: the same cut may make them fail or hang."""
+"""The frames that need the catalog.
+
+They are handled, but the client must still leave, because the network fault that cut off RabbitMQ
+may make them fail or hang too.
+"""
 
 
 def end_session(session: ClientSession) -> None:
-    """Make a client reconnect, without using up an attempt of its deliveries."""
+    """Make a client reconnect, without counting a delivery attempt for its unacked messages."""
     session.drain(_NO_QUEUES)
-    # At once: a client publishes nothing elsewhere while it awaits a confirm here.
+    # Close at once, because a client doesn't publish to another server while it waits for a confirm
+    # from this one.
     session.connection.close(_NO_QUEUES, Unavailable.code)
 
 
 class CutOffSession(Session):
-    """Answers what needs no queue, and ends soon after its client asks for more.
+    """A session that answers requests which need no queue, and ends soon after any other request.
 
-    Frames for queues are dropped. Clients of all releases repeat them at once on their next
-    connection, and would back off after a refusal. The engine would carry them out too late.
+    Frames that need a queue are dropped without an answer. Clients of all releases resend
+    unanswered frames at once on their next connection, whereas a refusal would make them back off.
+    If the frames were passed to the engine, it would carry them out too late.
     """
 
     def __init__(
@@ -66,7 +72,11 @@ class CutOffSession(Session):
         client: str,
         close_delay: Callable[[], float | None],
     ) -> None:
-        """`close_delay` returns how long a client must wait; None once the outage is over."""
+        """Start the session.
+
+        `close_delay` returns the seconds to wait before closing the connection, or None once the
+        outage is over.
+        """
         self._close_delay = close_delay
         self._close_timer: asyncio.TimerHandle | None = None
         super().__init__(context, connection, client)
@@ -82,7 +92,8 @@ class CutOffSession(Session):
         if not frame.has_other_servers:
             super()._on_hello(frame)
             return
-        # Only counted: each waiting client would add a log line every few seconds.
+        # Count the refusal but don't log it: each waiting client would add a line every few
+        # seconds.
         self._context.refusals.count(Unavailable.code)
         self._context.sessions.pop(self, None)
         self.connection.attach(lambda _: None, lambda _: None)

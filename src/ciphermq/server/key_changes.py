@@ -1,8 +1,8 @@
 """Tracks other servers' changes to the key directory that this server has not read yet.
 
-A server that is cut off from the database still hears the others' notices. What a notice names must
-not be answered from memory until it is read again: it may be a replaced key, or the removal of a
-group's member.
+A server that is cut off from the database still receives the other servers' notices of changes. A
+record that a notice names must not be served from memory until it has been read again, because the
+change may have replaced a key or removed a group's member.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ EVERYTHING: Final = ""
 """The name of a change that may concern any record."""
 
 _MAX_NAMES: Final = 1000
-"""Above so many unread changes, everything is read again."""
+"""With more unread changes than this, all records are read again."""
 
 
 class UnreadChanges:
-    """Names of clients and groups whose records are to be read."""
+    """The names of the clients and groups whose records have changed and must be read again."""
 
     def __init__(self) -> None:
         self._unread: dict[str, int] = {}
-        """The number of the last notice, by name."""
+        """For each name, the sequence number of the latest notice about it."""
         self._failed: set[str] = set()
         self._notices = 0
         self._any = asyncio.Event()
@@ -43,21 +43,22 @@ class UnreadChanges:
         self._any.set()
 
     async def wait(self) -> dict[str, int]:
-        """Wait for changes; return their names, each with the number that `done` takes."""
+        """Wait for changes. Return each changed name with the number to pass to `done`."""
         while not self._unread:
             self._any.clear()
             await self._any.wait()
         return dict(self._unread)
 
     def done(self, name: str, number: int) -> None:
-        """Note that a record was read. A notice that came meanwhile stays."""
+        """Note that a record was read. It stays unread if a newer notice has arrived meanwhile."""
         self._failed.discard(name)
         if self._unread.get(name) == number:
             del self._unread[name]
 
     def failed(self, name: str) -> bool:
         """Note that a record could not be read; return whether this is the first failure."""
-        # It goes to the end, so that a damaged record doesn't keep the others from being read.
+        # Move the name to the end, so that a damaged record doesn't block the reading of the
+        # others.
         if (number := self._unread.pop(name, None)) is None:
             number = self._notices = self._notices + 1
         self._unread[name] = number

@@ -6,8 +6,8 @@ verify each record that they fetch, and the owner's signature decides who can op
 messages.
 
 While the database is unavailable, records come from the catalog's cache, unless this server has
-reason to think them outdated (`key_changes`). It never answers that there is no record because it
-could not look.
+reason to think them outdated (`key_changes`). A failed lookup is never reported as a missing
+record.
 """
 
 from __future__ import annotations
@@ -51,15 +51,18 @@ from ciphermq.server.lost_names import LostNames
 from ciphermq.server.restored_groups import RestoredGroups
 
 _DELETED: Final = b""
-"""Stored in the place of a deleted group's record. Its version remains: no earlier record of that
-name is accepted again, and nobody else can declare its queue."""
+"""The value that replaces a deleted group's record.
+
+The version stays in the catalog, so that no earlier record of that name is accepted again, and
+nobody else can declare the group's queue.
+"""
 
 # A notice to other servers is a group's name, or begins with one of these prefixes. Older servers
-# find no such group, and ignore the notice.
+# take a prefixed notice for a group's name, find no such group, and ignore the notice.
 _KEY_NOTICE: Final = "key "
-"""Followed by the name of a client that has registered a record."""
+"""The prefix of a notice that a client has registered a record. The client's name follows."""
 _CRL_NOTICE: Final = "crl "
-"""Followed by the number of the CRL that a server has begun to use."""
+"""The prefix of a notice that a server has begun to use a CRL. The CRL's number follows."""
 
 _RETRY: Final = 1.0
 """Seconds between attempts to read a changed record."""
@@ -77,7 +80,7 @@ class _Registered(NamedTuple):
 
 
 class KeyDirectory:
-    """Key records, groups and the CRL, for clients."""
+    """Stores clients' and groups' key records, and serves them and the CRL to clients."""
 
     def __init__(
         self,
@@ -107,8 +110,9 @@ class KeyDirectory:
     def crl(self, known: Collection[bytes] = (), *, only_new: bool = False) -> bytes:
         """Return the newest CRL in use (DER); raise `NotFound` if there is none.
 
-        If its SHA-256 is `known`, return another that is in use or set aside, while any is left.
-        `only_new`: return no bytes in place of a known CRL or of that error.
+        `known` contains the SHA-256 digests of the CRLs that the client has. If the newest CRL is
+        among them, an unknown CRL that is in use or set aside is returned instead, if there is one.
+        With `only_new`, empty bytes take the place of a known CRL and of `NotFound`.
         """
         in_use = sorted(self._verifier().revocation_lists, key=lambda crl: -crl.number)
         if not in_use and not only_new:
@@ -152,11 +156,13 @@ class KeyDirectory:
         _log.info("key registered", client=client, version=verified.version)
 
     async def _put_after_former_key(self, client: str, record: bytes, now_ms: int) -> bool:
-        """Store a verified record that only the version of a former certificate key keeps out, and
-        return whether it is stored.
+        """Store a verified record whose version was too low, if it supersedes the stored record.
 
-        The thief of that key may have signed the highest version, which would block the name for
-        good. The catalog's version must rise, so it is then ahead of the record's.
+        Returns whether the record is now stored.
+
+        A thief of the client's former key may have signed a record with the highest possible
+        version, which would block the name for good. The version in the catalog can only rise, so
+        afterwards it is higher than the version inside the record.
         """
         stored = await self._catalog.get_key(client)
         if stored == record:
@@ -168,7 +174,7 @@ class KeyDirectory:
         return await self._catalog.replace_key(client, version, record, expected=stored)
 
     def _supersedes(self, record: bytes, stored: bytes, now_ms: int) -> bool:
-        """Whether `stored` has a lower version, or is an invalid record of another key."""
+        """Whether `stored` has a lower version than `record`, or is invalid and has another key."""
         new, old = keyrecord.parse(record), keyrecord.parse(stored)
         if new.record.version > old.record.version:
             return True
@@ -190,7 +196,8 @@ class KeyDirectory:
 
         Raises `NotFound` if there is none, `CatalogError` if that can't be known now.
         """
-        # Without the newest CRL, senders could seal to the key of a revoked client.
+        # Bypass the cache if the record may have changed, or if this server lacks the newest CRL.
+        # Otherwise senders could seal to the key of a revoked client.
         cached = client not in self._unread and not self._missing_crl
         record = await self._record(client, cached=cached)
         if not record:
@@ -216,7 +223,10 @@ class KeyDirectory:
     # --- what other servers change --------------------------------------------------------------
 
     def note_change(self, notice: str) -> None:
-        """Take a server's notice; `watch` reads what it names. Empty: anything may have changed."""
+        """Note another server's notice of a change, so that `watch` reads the changed record.
+
+        An empty notice means that any record may have changed.
+        """
         if not notice.startswith(_CRL_NOTICE):
             self._unread.add(notice.removeprefix(_KEY_NOTICE))
             return
@@ -244,7 +254,8 @@ class KeyDirectory:
         while not _is_cancelled():
             changes = await self._unread.wait()
             retry = False
-            # Each failure can take seconds, for which a member's removal must not wait.
+            # Read groups before clients. A failed read can take seconds, and the removal of a
+            # group's member must not wait for that.
             for name in sorted(changes, key=_is_client):
                 try:
                     await self._read(name)
@@ -271,7 +282,8 @@ class KeyDirectory:
                 stored = await self._catalog.group_versions()
                 for group in stored.keys() | self._groups.keys():
                     known = self._groups.get(group)
-                    # A deleted group keeps its row, which is read once.
+                    # A deleted group keeps its row in the catalog, but is not in memory. Comparing
+                    # with the previous round makes us read that row only once.
                     if stored.get(group) != (known.version if known else before.get(group)):
                         self._unread.add(group)
                 before = stored
@@ -283,7 +295,7 @@ class KeyDirectory:
         elif group_owner(name) is not None:
             await self._load_group(name)
         else:
-            await self._record(name)  # the catalog caches it
+            await self._record(name)  # reading the record refreshes the catalog's cache
 
     def _unreadable(self, name: str, error: CatalogError) -> bool:
         """Note that a record can't be read; return whether this is the first failure."""
@@ -308,9 +320,10 @@ class KeyDirectory:
                     self._unreadable(group, error)
 
     async def restore_group_queues(self) -> None:
-        """Make the queues of groups whose records have outlasted a loss of the journal.
+        """Recreate the queues of groups whose records have survived a loss of the journal.
 
-        Their owners see that the broker has the records, and so would not register them again.
+        A group's owner sees that the broker still has the record, so it would not register the
+        group again.
         """
         for group in list(self._groups) if self._lost_names.recovering else ():
             if self._engine.queue(group) is None:
@@ -319,7 +332,10 @@ class KeyDirectory:
                     self._lost_names.note("queue", group)
 
     async def _load_group(self, group: str) -> bytes | None:
-        """Read who a group's members are; return its stored record, or the mark of its deletion."""
+        """Load a group's members.
+
+        Return its stored record, `_DELETED`, or None if it is unknown.
+        """
         record = await self._catalog.get_key(group)
         self._groups.pop(group, None)
         if record:
@@ -346,12 +362,13 @@ class KeyDirectory:
         return Resource(ResourceKind.GROUP, spec.name, spec.owner, members)
 
     async def put_group(self, group: str, record: bytes, replaces: int, now_ms: int) -> bool:
-        """Verify and store the record of `group`, and create its queue. Return whether a client is
-        no member any more.
+        """Verify and store the record of `group`, and create its queue.
 
-        `replaces`: the version of the record from which this one was made. Raises
-        `PreconditionFailed` if another one is stored, for an old version, or if a queue has the
-        group's name; `BadRequest` for an invalid record, `ResourceLimit` for too many groups,
+        Returns whether the new record removes a member.
+
+        `replaces` is the version of the record from which the new one was made. Raises
+        `PreconditionFailed` if a different version is stored, for an old version, or if a queue has
+        the group's name; `BadRequest` for an invalid record, `ResourceLimit` for too many groups,
         `Unavailable` if the broker can't check records now.
         """
         with _refusing("the group's record"):
@@ -360,14 +377,14 @@ class KeyDirectory:
             )
         async with self._registering:
             before = self._groups.get(group)
-            # Another server may have stored a removal that this one has not been notified of yet.
+            # Read the record again: another server may have removed a member, and its notice may
+            # not have arrived yet.
             expected = await self._load_group(group)
             stored = self._groups.get(group)
             if verified.version != (stored.version if stored else 0):
                 self._check_replaces(group, replaces)
             await self._make_inbox(group, verified.owner, "the group")
-            # Compare and swap: if two records replace the same one, only one is stored, by any
-            # server.
+            # Compare and swap: if two servers replace the same record at once, only one succeeds.
             with _refusing("the group's record"), self._writing(group):
                 replaced = await self._replace_group(verified, record, expected, now_ms)
             if not replaced:
@@ -384,10 +401,11 @@ class KeyDirectory:
     async def _replace_group(
         self, new: GroupRecord, record: bytes, expected: bytes | None, now_ms: int
     ) -> bool:
-        """Store a verified record if `expected` is stored; return whether it is stored now.
+        """Replace the stored record `expected` with a verified one; return whether that worked.
 
-        Versions are times. One in the future, as a thief may sign it, must not block the name after
-        the group is deleted. The catalog's version must rise, so it is then ahead of the record's.
+        A group's version is a timestamp. A thief may have signed a version far in the future, and
+        that must not block the name after the group is deleted. The version in the catalog can only
+        rise, so in this case it ends up higher than the version inside the record.
         """
         group = new.group
         try:
@@ -409,11 +427,12 @@ class KeyDirectory:
         if group not in self._groups and not self.members_unknown(group):
             return
         async with self._registering:
-            # The record itself is not read: one that can't be decrypted can be deleted too.
+            # Read only the version, so that a record that can't be decrypted can still be deleted.
             while (version := (await self._catalog.group_versions()).get(group)) is not None:
                 if (known := self._groups.get(group)) is not None:
-                    version = max(version, known.version)  # a failover may have lost that one
-                # Another server may have just stored a newer one.
+                    # A database failover may have lost the version that this server knows.
+                    version = max(version, known.version)
+                # If another server has just stored a newer record, try again.
                 with suppress(KeyRecordRolledBack), self._writing(group):
                     await self._catalog.put_key(group, version + 1, _DELETED)
                     break
@@ -426,7 +445,8 @@ class KeyDirectory:
         try:
             yield
         except CatalogError:
-            # It may be stored all the same, so no server may go on with the former record unread.
+            # The write may have succeeded despite the error. So every server must read the record
+            # again before it uses it.
             self._unread.add(group)
             self._engine.tell_servers(group)
             raise
@@ -453,14 +473,18 @@ def _is_client(change: str) -> bool:
 
 
 def _is_cancelled() -> bool:
-    """If a connection breaks while a task is cancelled, the catalog raises that error instead."""
+    """Return whether the current task is being cancelled.
+
+    The loops can't rely on `CancelledError`: if the database connection breaks during a
+    cancellation, the catalog raises its own error instead.
+    """
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
 
 
 @contextmanager
 def _refusing(what: str) -> Iterator[None]:
-    """Turn an error of a record, `what`, into the refusal that its owner gets."""
+    """Turn an error about a record into a refusal for its owner. `what` names the record."""
     try:
         yield
     except KeyRecordRolledBack as error:

@@ -1,5 +1,4 @@
-"""Writes a server's logs, JSON lines to files and text to standard error, without delaying the
-server.
+"""Writes a server's logs without delaying it: JSON lines to files, and text to standard error.
 
 The thread that logs only puts the record on a bounded queue; a listener thread formats and writes
 it. When the disk or terminal is too slow and the queue is full, lines are dropped instead of
@@ -35,11 +34,17 @@ from ciphermq.errors import ConfigError
 from ciphermq.server.settings import LoggingSection
 
 LOG_QUEUE: Final = 10_000  # limit
-"""Log lines that wait for a slow disk or terminal. More are dropped and counted."""
+"""Maximum log lines that wait for a slow disk or terminal.
+
+Further lines are dropped and counted.
+"""
 
 LOG_NOTES: Final = 65_536  # limit
-"""Waiting log lines about single messages. More are dropped and counted. This is one second at full
-speed, 30 MB at most."""
+"""Maximum waiting log lines about individual messages.
+
+Further lines are dropped and counted. The limit covers one second at full speed, and takes 30 MB at
+most.
+"""
 
 
 _PERIODS: Final = {"never": 0, "hourly": 3600, "daily": 86_400}
@@ -183,7 +188,7 @@ class Logging:
         self._listener = _Listener(self._front.queue, *handlers, respect_handler_level=True)
         self._listener.front = self._front
         self.message_log = MessageLog(self._front.put_notes if traffic else None)
-        """The server notes each message that passes here."""
+        """The log in which the server notes each message that passes through it."""
         self._root = logging.getLogger(ROOT)
         self._former = (self._root.level, self._root.propagate)
         self._root.setLevel(level)

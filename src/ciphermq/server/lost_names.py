@@ -1,12 +1,14 @@
-"""After a loss of data: reserves the former names for their owners, and lets other clients wait.
+"""After a loss of data, reserves the former names for their owners and makes other clients wait.
 
 An empty broker would give each name to the first client that declares it, and would tell senders
-that their receivers don't exist. So for `RECOVERY_PERIOD` it awaits the names of its last list
-(`ciphermq.server.storage.names`). Only the former owner may declare such a name, and whoever needs
-it meanwhile gets `Unavailable`, which clients of every version retry.
+that their receivers don't exist. So for `RECOVERY_PERIOD` the broker expects the names on its last
+saved list to be declared again (`ciphermq.server.storage.names`). Only the former owner may declare
+such a name, and whoever needs it meanwhile gets `Unavailable`, which clients of every version
+retry.
 
-The list may be lost, too. Then the access rules still name what matters most, and a client's key
-record proves that a queue of its name is in the wrong place.
+The list may be lost, too. Then the broker falls back on two things: it protects the names that the
+access rules mention, and when a client registers its key, it deletes any plain queue that has taken
+the name of that client's inbox.
 """
 
 from __future__ import annotations
@@ -33,17 +35,24 @@ from ciphermq.server.engine.interface import Engine
 from ciphermq.server.storage.names import RECOVERY, NameList, read_names, write_names
 
 RECOVERY_PERIOD: Final = 30 * limits.DAY  # limit
-"""How long a broker that has lost its data reserves the former names. A group's record, whose
-owner must connect in between, is valid for as long."""
+"""How long a broker that has lost its data reserves the former names.
+
+A group's record is valid for the same time, so its owner must connect within this period anyway.
+"""
 
 UNKNOWN_NAME_WAIT: Final = 3600  # limit
-"""How long a broker that has also lost its list of names lets clients wait for any name that is
-missing. Afterwards a mistyped name gets its usual error again."""
+"""How long a broker that has lost both its data and its list of names tells clients to retry when a
+name is missing.
+
+Afterwards a mistyped name gets its usual error again.
+"""
 
 _COMPARE_INTERVAL: Final = 10.0
-"""Seconds after which the list has what other servers of a cluster have declared."""
+"""Seconds between updates of the list, which add what other servers of a cluster have declared."""
 _PAUSE_FACTOR: Final = 20
-"""Comparing the list takes no more than this part of the event loop's time."""
+"""After each update of the list, pause this many times as long as building it took, so that the
+updates use little of the event loop's time.
+"""
 
 Kind = Literal["queue", "exchange"]
 
@@ -51,7 +60,10 @@ _log = get_logger("server")
 
 
 class LostNames:
-    """The names that a broker awaits after a loss of data, and the list for the next loss."""
+    """Tracks which names must be declared again after a loss of data.
+
+    It also saves the list of all names, in case of a future loss.
+    """
 
     def __init__(
         self, engine: Engine, access: Access, audit: AuditTrail, now_ms: Callable[[], int]
@@ -61,7 +73,7 @@ class LostNames:
         self._audit = audit
         self._now_ms = now_ms
         self.store_id = ""
-        """Changes when the queues or the key records are lost as a whole, and see `note_loss`."""
+        """An id that changes when all queues or all key records are lost, or by `note_loss`."""
         self._suffix = ""
         self.has_group: Callable[[str], bool] = lambda _: False
         """Whether the broker has a group's record; set by the key directory."""
@@ -70,7 +82,10 @@ class LostNames:
         self._changed = asyncio.Event()
 
     def start(self, directory: Path, *parts: str) -> None:
-        """Read what a data directory awaits. `parts`: the ids of the catalog and the journal."""
+        """Compute the store id, and load the awaited names from the data `directory`.
+
+        `parts` are the ids of the catalog and the journal.
+        """
         self.store_id = sha256(" ".join(("store", *parts)).encode()).hexdigest()[:32] + self._suffix
         self._path = directory / RECOVERY
         self._awaited = read_names(self._path)
@@ -84,12 +99,12 @@ class LostNames:
             )
 
     def note_loss(self, loss_id: str) -> None:
-        """Queues have lost messages: change the part of the store id after a ``+``."""
+        """Change the store id's suffix (after a ``+``), because queues have lost messages."""
         self._suffix = f"+{loss_id}" if loss_id else ""
         self.store_id = self.store_id.partition("+")[0] + self._suffix
 
     def _recovery(self, seconds: int = RECOVERY_PERIOD) -> NameList | None:
-        """What is awaited, if the loss was less than `seconds` ago."""
+        """Return the awaited names, or None unless data was lost less than `seconds` ago."""
         awaited = self._awaited
         if awaited is None or not awaited.since_ms:
             return awaited
@@ -102,7 +117,7 @@ class LostNames:
 
     @property
     def count(self) -> int:
-        """How many names of the list have not come back."""
+        """How many names from before the loss have not been declared or registered again."""
         awaited = self._recovery() or NameList()
         return len(awaited.inboxes) + len(awaited.queues) + len(awaited.exchanges)
 
@@ -126,7 +141,8 @@ class LostNames:
     def check_declare(self, client: str, kind: Kind, name: str) -> None:
         """Raise `AccessRefused` if a name is reserved for another client.
 
-        The caller has checked the client's rights, so a client with rules has one that grants this.
+        The caller has already checked the client's rights. So if the client has access rules, one
+        of them allows this declaration.
         """
         awaited, access = self._recovery(), self._access
         if awaited is None or self._exists(kind, name):
@@ -155,12 +171,14 @@ class LostNames:
     async def make_way(self, name: str) -> None:
         """Delete a queue that has taken the name of a client or group which now registers.
 
-        Only a broker without its list does so: any other has refused that declaration.
+        This only happens if the broker has lost its list of names too. With the list, it would have
+        refused to declare that queue.
         """
         awaited, info = self._recovery(), self._engine.queue(name)
         if awaited is None or awaited.complete or info is None or info.spec.inbox:
             return
-        awaited.inboxes[name] = group_owner(name) or name  # or it could be taken again at once
+        # Reserve the name, or another client could take it again at once.
+        awaited.inboxes[name] = group_owner(name) or name
         for queue in (DEAD_PREFIX + name, name):
             with suppress(NotFound):
                 await self._engine.delete_queue(queue)
@@ -178,20 +196,24 @@ class LostNames:
         return client in awaited.inboxes.values()
 
     def _has_inbox(self, name: str) -> bool:
-        """A group's queue is made before its record is stored, and has no members until then."""
+        """Whether the client or group has its queue and, for a group, also its record.
+
+        A group's queue is created before its record is stored, and has no members until then.
+        """
         info = self._engine.queue(name)
         return info is not None and info.spec.inbox and ("/" not in name or self.has_group(name))
 
     # --- waiting --------------------------------------------------------------------------------
 
     def deferred(self, client: str, wanted: Header | frames.Request, error: Refused) -> Refused:
-        """Return `Unavailable` in the place of a refusal that an awaited name explains."""
+        """Return `Unavailable` if `error` is caused by an awaited name, or else `error` itself."""
         awaited = self._recovery()
         if awaited is None or not isinstance(error, NotFound | Unroutable | AccessRefused):
             return error
         for kind, name, inbox in _needs(wanted):
             info = self._engine.queue(name) if kind == "queue" else None
-            if info is not None and info.spec.inbox:  # its record may still be on its way
+            # The inbox exists, but its key record may not be stored yet.
+            if info is not None and info.spec.inbox:
                 waits = isinstance(wanted, frames.KeyGet) or not self._has_inbox(name)
             elif inbox or not self._exists(kind, name):
                 waits = self._comes_back(awaited, client, kind, name)
@@ -205,7 +227,10 @@ class LostNames:
         return error
 
     def _comes_back(self, awaited: NameList, client: str, kind: Kind, name: str) -> bool:
-        """Whether `client` should wait for a missing name. It declares its own ones itself."""
+        """Whether `client` should wait for a missing name.
+
+        It never waits for a queue or exchange that it must declare itself.
+        """
         if kind == "queue" and name in awaited.inboxes:
             return True
         owner = (awaited.queues if kind == "queue" else awaited.exchanges).get(name)
@@ -218,8 +243,11 @@ class LostNames:
     # --- the list -------------------------------------------------------------------------------
 
     async def keep_list(self, paths: Sequence[Path]) -> None:
-        """Keep the list of all names at one of `paths`, and that of the awaited names in the data
-        directory, until cancelled."""
+        """Keep two lists of names up to date on the disk, until cancelled.
+
+        The list of all names goes to one of `paths`, and the list of awaited names into the data
+        directory.
+        """
         loop = asyncio.get_running_loop()
         written: list[NameList | None] = [None, None]
         starting, failed = True, False
@@ -230,13 +258,16 @@ class LostNames:
             pause = (loop.time() - began) * _PAUSE_FACTOR
             for index, (places, names) in enumerate(files):
                 try:
-                    if names is not None and starting:  # even if the broker stops at once
+                    # Write the first lists synchronously, so that they exist even if the broker
+                    # stops at once.
+                    if names is not None and starting:
                         write_names(places, names)
                     elif names is not None and names != written[index]:
                         await in_thread(write_names, places, names)
                     written[index] = names
                 except OSError as error:
-                    # Where no directory can be written, the marker has been warned of already.
+                    # If no directory is writable, the broker has already warned that it can't copy
+                    # its marker.
                     if not failed and error.errno not in (errno.EROFS, errno.EACCES, errno.ENOENT):
                         _log.warning("the list of names can't be written", reason=str(error))
                         failed = True
@@ -249,7 +280,7 @@ class LostNames:
     def all_names(self) -> NameList:
         """Return the names that exist, and those that are awaited."""
         if (awaited := self._recovery()) is not None:
-            self._forget_existing(awaited)  # another server may have made them
+            self._forget_existing(awaited)  # another server may have created some
         names = _copy(awaited) or NameList(complete=True)
         names.since_ms = 0
         for spec in (info.spec for info in self._engine.queues()):

@@ -1,7 +1,7 @@
 """The broker's metrics for Prometheus.
 
-Most are totals that the broker counts anyway. Only the queues take time, as there may be many
-thousands. They are written in slices, and the event loop handles messages between the slices.
+Most metrics are totals that the broker counts anyway. Only the queues take time, as there may be
+many thousands. They are written in slices, and the event loop handles messages between the slices.
 
 `FAMILIES` and `QUEUE_FAMILIES` are also the source of the table in the docs.
 """
@@ -196,12 +196,12 @@ QUEUE_FAMILIES: Final[tuple[Family, ...]] = (
 
 
 class MetricSources(NamedTuple):
-    """The data for the metrics page."""
+    """Everything that the metrics are computed from."""
 
     context: ServerContext
     acceptor: ConnectionAcceptor
     expiries_ms: Mapping[str, int]
-    """When the server's certificate, the CA's and the CRL expire."""
+    """When the server's certificate, the CA's certificate and the CRL expire."""
     clients: list[MonitoredClient]
     disk: Disk | None
     lines_dropped: int
@@ -233,10 +233,10 @@ async def page(sources: MetricSources, *, names: bool) -> bytes:
 
 
 class _Queues:
-    """Sums over all queues, and the lines of those that are named.
+    """Collects the sums over all queues, and the metric lines of individual queues.
 
-    The lines are written here, one column of numbers at a time: the library takes ten times as long
-    for each line.
+    The lines are formatted here, one metric at a time, because the Prometheus library takes ten
+    times as long for each line.
     """
 
     def __init__(self, now_ms: int, cluster: ClusterMonitor | None, *, names: bool) -> None:
@@ -251,7 +251,7 @@ class _Queues:
         self._lines: list[list[str]] = [[] for _ in QUEUE_FAMILIES]
 
     def add(self, queues: list[QueueInfo], oldest_message_ms: Mapping[str, int]) -> None:
-        """Count the queues, and write the lines of as many as may be named.
+        """Add the queues to the sums, and format their lines up to `HTTP_METRIC_QUEUES` queues.
 
         Queues with the chunks of a payload are left out: nobody waits for them.
         """
@@ -337,7 +337,7 @@ def _values(sources: MetricSources) -> Iterator[tuple[str, Values | Histogram]]:
     yield "refusals", _labelled(context.refusals.by_code)
     if (resident := _resident_bytes()) is not None:
         yield "resident_bytes", [((), resident)]
-    with suppress(OSError):  # no descriptor is left to count them with
+    with suppress(OSError):  # the process may have no descriptor left for the listing
         yield "open_descriptors", [((), len(list(Path("/dev/fd").iterdir())))]
     yield "cpu_seconds", [(("user",), times.user), (("system",), times.system)]
     if engine.sync_times is not None:
@@ -405,7 +405,10 @@ def _certificates(sources: MetricSources, *, names: bool) -> dict[str, Values]:
 
 
 def client_alerts(context: ServerContext, *, names: bool) -> Values:
-    """Return how many connections report each alert, by client for the first of them."""
+    """Return how many connections report each alert.
+
+    With `names`, the first `MAX_NAMED_CLIENTS` series are labelled with the client's name.
+    """
     counts: Counter[tuple[str, str]] = Counter()
     for session in context.sessions:
         for what in session.alerts if isinstance(session, Session) else ():
@@ -423,7 +426,10 @@ def _number(stats: Mapping[str, Any], name: str) -> float:
 
 
 def _resident_bytes() -> int | None:
-    """Return None on a system without ``/proc``: `getrusage` knows only the peak."""
+    """Return the process's resident memory, or None on a system without ``/proc``.
+
+    `getrusage` is no substitute, because it reports only the peak.
+    """
     try:
         return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
     except OSError:

@@ -1,6 +1,6 @@
-"""What a running server does about the note of a move to another engine.
+"""Watches the move note, the file that asks a running server to move its queues to another engine.
 
-The move itself is the cluster extension's. It begins when the server has started again.
+The cluster extension performs the move itself, after the server has restarted.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ciphermq.server.storage.move_note import MoveFile, MoveStep
 
 _POLL_INTERVAL: Final = 0.5
 _REPORT_AFTER: Final = 0.05
-"""Seconds of waiting for partly moved queues after which the note says so."""
+"""Seconds to wait for partly moved queues before the wait is reported in the move note."""
 
 _log = get_logger("server")
 
@@ -28,7 +28,7 @@ async def watch_for_move(
 ) -> None:
     """Set `stop` and return when the queues are to move to another engine.
 
-    `move`: the move that is under way, which the new one may reverse.
+    `move` is the move that is already under way, if any. The new move may reverse it.
     """
     while True:
         await asyncio.sleep(_POLL_INTERVAL)
@@ -51,7 +51,7 @@ async def watch_for_move(
 
 
 async def _finish_queues(file: MoveFile, move: EngineMove) -> None:
-    """Complete the queues that are partly moved, and say so if there are any to wait for."""
+    """Finish moving the partly moved queues. If that takes a while, report it in the note."""
     reason = "queues that are partly moved come first"
     report = asyncio.get_running_loop().call_later(_REPORT_AFTER, file.noticed, reason)
     try:
@@ -61,7 +61,7 @@ async def _finish_queues(file: MoveFile, move: EngineMove) -> None:
 
 
 def abandon_move(file: MoveFile, error: Exception) -> bool:
-    """Record why the start with the new engine has failed; return whether the former can go on."""
+    """Record why the new engine failed to start; return whether the former engine can be used."""
     expected = isinstance(error, CipherMQError)
     reason = str(error) if expected else f"{type(error).__name__}: {error}"
     try:
@@ -69,7 +69,8 @@ def abandon_move(file: MoveFile, error: Exception) -> bool:
             return False  # the former engine has no queues any more
         file.abort(reason)
     except (CipherMQError, OSError) as problem:
-        # A full disk may be the cause of both, and clients must still be able to receive.
+        # A full disk may have caused both the failed start and this error. Only log it, because
+        # clients must still be able to receive.
         _log.error("the note of the move can't be changed", reason=str(problem))
     _log.error(
         "the queues can't move; the server goes on as before", reason=reason, exc_info=not expected
@@ -78,7 +79,7 @@ def abandon_move(file: MoveFile, error: Exception) -> bool:
 
 
 async def warn_of_the_other_engine(settings: ServerSettings) -> None:
-    """Log a warning if the engine that is not configured has messages, and none of them move."""
+    """Log a warning if messages are left in the engine that is not in use, with no move running."""
     note, kind = MoveFile(settings.storage.move_path).read(), settings.engine.kind
     if settings.database is None and note is not None and note.step is MoveStep.DONE:
         _log.warning(

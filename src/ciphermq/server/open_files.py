@@ -13,8 +13,10 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 
 DESCRIPTOR_RESERVE: Final = 160  # limit
-"""Open files that are not for connections: 64 segments that are being read, those that are being
-written, the catalog, logs, listening sockets, and connections that are being refused."""
+"""File descriptors that are reserved for other uses than connections: 64 segments that are being
+read, those that are being written, the catalog, logs, listening sockets, and connections that are
+being refused.
+"""
 
 _MAX_OPEN_FILES: Final = 1 << 20
 """Linux's default for the highest limit that a process can have."""
@@ -44,8 +46,11 @@ def connections_possible(wanted: int) -> int:
 
 
 def allow_all_open_files() -> None:
-    """Raise the limit of open files as far as allowed. libzmq accepts connections by itself, so
-    nothing counts or refuses those that stay silent."""
+    """Raise the limit of open files as far as allowed.
+
+    libzmq accepts connections by itself, so the broker can't count or refuse connections that stay
+    silent.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY:
         _raise_open_files(soft, _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else hard, hard)
@@ -54,7 +59,8 @@ def allow_all_open_files() -> None:
 def _raise_open_files(soft: int, wanted: int, hard: int) -> int:
     """Raise the soft limit of open files towards `wanted`; return the new limit.
 
-    macOS reports no hard limit, and yet refuses values above one of its own.
+    macOS reports no hard limit, but refuses values above an internal maximum. So the value is
+    halved until it is accepted.
     """
     while wanted > soft:
         try:

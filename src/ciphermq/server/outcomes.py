@@ -17,7 +17,7 @@ _log = get_logger("server")
 def when_done(outcome: Awaitable[T], then: Callable[[asyncio.Future[T]], None]) -> None:
     """Call `then` with the future once it is done; immediately if it is done already.
 
-    A refusal must take effect before the next frame is handled.
+    The immediate call matters, because a refusal must take effect before the next frame is handled.
     """
     future = outcome if isinstance(outcome, asyncio.Future) else asyncio.ensure_future(outcome)
     if future.done():
@@ -41,7 +41,7 @@ def to_refusal(error: BaseException, client: str) -> Refused:
 
 
 def ignore_outcome(future: asyncio.Future[Any]) -> None:
-    """Ignore a future's result in `when_done`, where another future reports the outcome."""
+    """Discard a future's outcome. Pass this to `when_done` if another future reports it."""
     failure(future)
 
 

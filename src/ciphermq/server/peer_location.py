@@ -7,9 +7,9 @@ from ipaddress import IPv6Address, ip_address
 
 
 def is_on_another_machine(peer: str) -> bool:
-    """Whether a connection's `peer` is an IP address, and none of this machine's.
+    """Whether a connection's `peer` is an IP address that doesn't belong to this machine.
 
-    A client that comes over ZeroMQ has no address, and may be anywhere.
+    A client that connects over ZeroMQ has no address and may be anywhere, so the result is false.
     """
     host = peer.rpartition(":")[0].strip("[]")
     try:
@@ -23,7 +23,8 @@ def is_on_another_machine(peer: str) -> bool:
     family = socket.AF_INET6 if isinstance(address, IPv6Address) else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            # This sends nothing. The route to an address of this machine begins at that address.
+            # Connecting a UDP socket sends nothing, and only chooses a source address. If the
+            # peer's address belongs to this machine, the source is that same address.
             probe.connect((str(address), 9))
             return ip_address(probe.getsockname()[0].partition("%")[0]) != address
     except OSError:

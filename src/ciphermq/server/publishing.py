@@ -60,7 +60,7 @@ class PublishHandler:
         self._on_failure = on_failure
         self._confirms = ConfirmBatcher(connection, ConfirmKind.PUBLISH, on_idle)
         self._refused = 0
-        """The first refused publish since the last `restart`; 0: none."""
+        """The number of the first publish refused since the last `restart`, or 0 if none was."""
         self.stopping = False
         """Set when the server stops: no more publishes are accepted."""
 
@@ -100,7 +100,10 @@ class PublishHandler:
         context.backpressure.check(self._read_pause)
 
     def _pass_on(self, seq: int, header: Header, sealed: Sealed) -> None:
-        """Pass a transient batch to a consumer. It gets no trace, which would go to the disk."""
+        """Pass a transient batch to a consumer.
+
+        It is not traced, because that would write to the disk.
+        """
         if sealed[:1] == v1_format.START:
             raise BadRequest("a message of CipherMQ 1.x can't be transient")
         self._context.transient.publish(self._connection, header, sealed)
@@ -116,7 +119,7 @@ class PublishHandler:
             )
 
     def _check(self, sealed: Sealed) -> Header:
-        """Return the batch's header, if it is a batch of this client that can be taken now."""
+        """Return the batch's header. Raise `Refused` unless this client can publish it now."""
         if self._refused:
             raise AfterRefusal(
                 f"publish {self._refused} was refused, and this one must not overtake it"
@@ -147,10 +150,12 @@ class PublishHandler:
         try:
             _check_times(header, self._context.now_ms(), clock.unconfirmed_ms)
         except BadRequest as error:
-            # The sender gives such a batch up for good, so the fault must not be this machine's.
-            clock.check()  # it may have jumped within the last second
+            # After `BadRequest` the sender gives the batch up for good. So first make sure that the
+            # broker's own clock is not at fault.
+            clock.check()  # the clock may have jumped within the last second
             now_ms, back_ms = self._context.now_ms(), clock.set_back_ms
-            # A batch that the time before the jump also refuses would block an Outbox for nothing.
+            # After the clock was set back, ask for a retry only if the batch was acceptable at the
+            # time before the jump. Otherwise the retries would block an Outbox for nothing.
             if clock.expiry_paused or (back_ms and _is_timely(header, now_ms + back_ms)):
                 raise Unavailable(f"{error}; the broker's clock may be the wrong one") from error
             _check_times(header, now_ms, clock.unconfirmed_ms)
@@ -170,7 +175,7 @@ class PublishHandler:
     def _on_outcome(
         self, seq: int, header: Header, sealed: Sealed, outcome: asyncio.Future[Published]
     ) -> None:
-        """Answer a publish that the engine made durable or refused, or end after its failure."""
+        """Confirm or refuse a publish. If the engine has failed, end the connection instead."""
         error = failure(outcome)
         if error is None:
             self._context.counters["publishes_confirmed"] += 1
@@ -196,7 +201,7 @@ class PublishHandler:
             header.count,
         )
         self._log_published(header)
-        if parse_queue(key) is None:  # otherwise it is a chunk of a payload: nobody traces it
+        if parse_queue(key) is None:  # chunks of large payloads are not traced
             context.catalog.note_published(
                 Publication(batch_id, client, exchange, key, count, len(sealed), context.now_ms())
             )
@@ -227,7 +232,8 @@ def _is_timely(header: Header, now_ms: int) -> bool:
 def _check_times(header: Header, now_ms: int, unconfirmed_ms: int) -> None:
     """Raise `BadRequest` if the batch has expired, or if its time can't be right.
 
-    `unconfirmed_ms`: how much of `now_ms` is a jump by which nothing may expire yet.
+    `unconfirmed_ms` is the size of an unconfirmed forward jump of the clock. It is subtracted from
+    `now_ms`, so that no batch expires because of that jump.
     """
     ahead_ms = header.created_ms - now_ms
     if ahead_ms > _SKEW_MS:

@@ -17,11 +17,12 @@ _NEW_CA = "make a new CA with `ciphermq init`, and have broker and clients trust
 def why_tls_refuses_all(state: TlsState, now_ms: int) -> str | None:
     """Return why every handshake fails at `now_ms`, and what to do; None if some can succeed.
 
-    While a CA is being replaced there are two. A fault of one of them leaves the other's clients
-    served, unless that CA has issued the broker's certificate.
+    While a CA is being replaced, two CAs are trusted. If only one has a fault, the other CA's
+    clients are still served, unless the faulty CA has issued the broker's certificate.
     """
     authorities = state.verifier.authorities
-    # An expired CA comes first: its certificates have expired with it, and can't be renewed.
+    # Report an expired CA first, because its certificates have expired with it and can't be
+    # renewed.
     if any(_invalid_ca(each, now_ms) for each in authorities):
         issuers = [each for each in authorities if names.issued_by(state.certificate, each)]
         if fault := _first_if_all([_invalid_ca(each, now_ms) for each in issuers]):
@@ -48,12 +49,15 @@ def _invalid_ca(authority: x509.Certificate, now_ms: int) -> str | None:
 
 
 def _invalid_crl(state: TlsState, authority: x509.Certificate, now_ms: int) -> str | None:
-    """Check the CRL that OpenSSL has, which may be older than the verifier's."""
+    """Return why the CRL of `authority` makes handshakes fail, or None if it doesn't.
+
+    Handshakes use the CRL in OpenSSL's context, which may be older than the verifier's.
+    """
     if not state.in_context:
         return None
     # A renewed CA certificate has the key of the former one, and shares its CRL.
     key = authority.public_key()
-    renews = state.verifier.renews  # then the verifier's dates count
+    renews = state.verifier.renews  # with self-renewal, OpenSSL ignores dates
     for crl in state.verifier.revocation_lists if renews else state.in_context:
         if crl.issuer.subject == authority.subject and crl.issuer.public_key() == key:
             what = f"the CRL (number {crl.number})"
@@ -63,7 +67,7 @@ def _invalid_crl(state: TlsState, authority: x509.Certificate, now_ms: int) -> s
 
 
 def _invalid(what: str, begin_ms: int, end_ms: int, now_ms: int, remedy: str) -> str | None:
-    """OpenSSL allows no clock skew, so neither does this."""
+    """Return why `what` is not valid at `now_ms`, or None. Like OpenSSL, allow no clock skew."""
     if now_ms < begin_ms:
         return (
             f"{what} is valid from {dates.to_text(begin_ms)}, but this machine's clock says "

@@ -21,7 +21,7 @@ class Reloader(ABC):
     """Reloads files when they change."""
 
     def __init__(self, what: str) -> None:
-        """`what`: the files, in the log."""
+        """Create a reloader. `what` names the files in log lines."""
         self._what = what
         self._refused: str | None = None
         """Why the present files are not in use; None if they are."""
@@ -38,8 +38,9 @@ class Reloader(ABC):
         self._woken.set()
 
     async def watch(self, seconds: float, changed: Callable[[], Awaitable[None]]) -> None:
-        """Check the files every `seconds`, and on request; with 0, only on request. `changed` is
-        called when there is something new in use.
+        """Check the files every `seconds` and on request. If `seconds` is 0, only on request.
+
+        `changed` is called whenever new content has been put into use.
 
         Ends when cancelled.
         """
@@ -66,5 +67,6 @@ def stamp(path: Path | None) -> Stamp | None:
         found = path.stat()
     except OSError:
         return None
-    # The ctime can't be set by programs; archives are unpacked with old mtimes.
+    # Include the ctime: files unpacked from an archive keep old mtimes, but no program can set a
+    # ctime.
     return found.st_mtime_ns, found.st_ino, found.st_size, found.st_ctime_ns

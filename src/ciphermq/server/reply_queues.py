@@ -1,13 +1,14 @@
 """Deletes reply queues whose clients have gone.
 
-A client creates a reply queue for replies to it, and deletes it at its end. A client that is killed
-can't do that, and nobody else will consume the queue, since each connection has one of its own. The
-dead letters of a reply queue are deleted after it: they are messages that its client could not
-open.
+A client creates a reply queue for the replies that it awaits, and deletes the queue when it closes.
+A client that is killed can't do that, and nobody else will consume the queue, since each connection
+has one of its own. The dead letters of a reply queue are deleted after it: they are messages that
+its client could not open.
 
-In a cluster each new queue is a Raft group, and its name stays in RabbitMQ's memory. So there a
-server keeps the queue of a client that ends, and gives it to that client's next connection. Only
-the server that it was returned to does so, and so two connections never have the same queue.
+In a cluster each new queue is a Raft group, and its name stays in RabbitMQ's memory. So in a
+cluster the server keeps the queue of a client that closes, and gives it to that client's next
+connection. Only the server to which the queue was returned hands it out, so two connections never
+get the same queue.
 """
 
 from __future__ import annotations
@@ -24,10 +25,11 @@ class ReplyQueues:
     """The existing reply queues, and which of them had no consumer at the last check."""
 
     def __init__(self, audit: AuditTrail | None = None, *, reuses: bool = False) -> None:
-        """`audit`: the audit trail that records deletions. `reuses`: whether queues are reused."""
+        """Create the tracker. Deletions are recorded in `audit`, and `reuses` enables reuse."""
         self._reuses = reuses
         self._returned: dict[str, dict[str, None]] = {}
-        """By client, the queues that wait for their next use, the latest last."""
+        """For each client, the returned queues that wait for reuse, in the order of their return.
+        """
         self._audit = audit or NoTrail()
         self._names: dict[str, None] = {}
         self._unused: set[str] = set()
@@ -53,7 +55,7 @@ class ReplyQueues:
         return next((name for name in reversed(returned) if engine.queue(name) is not None), None)
 
     def take(self, queue: str) -> None:
-        """Keep a queue no longer: it is in use again, or gone."""
+        """Remove a queue from those kept for reuse, because it is in use again or was deleted."""
         owner = reply_queue_owner(queue) or ""
         self._returned.get(owner, {}).pop(queue, None)
         if not self._returned.get(owner):
@@ -61,7 +63,7 @@ class ReplyQueues:
         self._unused.discard(queue)
 
     async def watch(self, engine: Engine, seconds: float) -> None:
-        """Delete reply queues that had no consumer for `seconds` to twice that.
+        """Delete each reply queue after it has had no consumer for one to two times `seconds`.
 
         Ends when cancelled.
         """
@@ -74,7 +76,8 @@ class ReplyQueues:
 
         Then delete the dead letters of reply queues that no longer exist.
         """
-        # This includes queues that were declared at another server, which may be gone for good.
+        # Also track queues that were declared at another server, since that server may be gone for
+        # good.
         for queue in engine.queue_names():
             self.note(queue)
         before, self._unused = self._unused, set()
@@ -96,7 +99,8 @@ class ReplyQueues:
 async def _delete(engine: Engine, name: str) -> bool:
     """Delete a queue unless it has consumers; return whether it is gone.
 
-    The engine checks again: a cluster's consumer counts are stale, and 0 while a queue is slow.
+    The engine checks for consumers once more, because in a cluster the counts that we saw are
+    stale, and read 0 while a queue is slow.
     """
     try:
         await engine.delete_queue(name, if_unused=True)

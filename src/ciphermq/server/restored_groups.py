@@ -1,8 +1,9 @@
-"""The group records that a restore has brought back, and the senders that must not get them.
+"""Withholds group records that were restored from a backup from senders that they would endanger.
 
-A member that was added after the backup has the key of the restored record, which doesn't list its
-certificate. If that certificate is revoked, a sender can't see that a thief has the key. So a
-sender that knows of a revocation from after a restored record waits for the owner's next record.
+A member that was added after the backup has the group key of the restored record, but the record
+doesn't list that member's certificate. If the certificate is revoked, a sender can't tell that a
+thief has the key. So a sender that knows of a revocation newer than a restored record must wait for
+the owner's next record.
 """
 
 from __future__ import annotations
@@ -22,16 +23,19 @@ from ciphermq.protocol import grouprecord
 from ciphermq.server.catalog.interface import Catalog
 
 RESTORED_GROUPS: Final = "restored-groups.json"
-"""In the data directory: ``null`` from a restore until the broker's next start, and then the
-version that each group's record had at that start."""
+"""The name of a file in the data directory.
+
+It contains ``null`` from a restore until the broker's next start, and afterwards the version that
+each group's record had at that start.
+"""
 
 _log = get_logger("server")
 
 
 def mark_restored(directory: Path) -> None:
-    """Have the next broker with this data `directory` take all its groups for restored ones.
+    """Make the next broker that starts in `directory` treat all its groups as restored.
 
-    Only the broker can list them: a catalog in PostgreSQL is restored by other tools.
+    Only the broker can list the groups, because a catalog in PostgreSQL is restored by other tools.
     """
     _write(directory / RESTORED_GROUPS, None)
 
@@ -48,7 +52,8 @@ def _read(path: Path) -> dict[str, int] | None:
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:
-        # The list may be intact, and without it the broker would serve the restored records.
+        # Don't advise deleting the file. It may be intact, and without it the broker would serve
+        # the restored records.
         raise StoreError(
             f"{path} can't be read ({error.strerror or error}). Check the disk and the file's "
             "owner, then try again"
@@ -75,13 +80,16 @@ class RestoredGroups:
             try:
                 await in_thread(_write, path, versions)
             except OSError as error:
-                # A broker with a full disk must start. The mark stays, so the next start withholds
-                # these records and later ones.
+                # A broker with a full disk must start. The file still says ``null``, so the next
+                # start treats these records, and any newer ones, as restored.
                 _log.warning("the list of restored groups can't be written", reason=str(error))
         self._versions = versions
 
     def check(self, name: str, stored: bytes, revoked_ms: int) -> None:
-        """Raise `Unavailable` if a sender whose latest revocation is of `revoked_ms` must wait."""
+        """Raise `Unavailable` if the record `stored` is a restored one and predates `revoked_ms`.
+
+        `revoked_ms` is the time of the latest revocation that the sender knows of.
+        """
         if name not in self._versions:
             return
         record = grouprecord.parse(stored).record

@@ -83,7 +83,7 @@ def _audit_trail(settings: ServerSettings) -> AuditTrail:
 
 
 def _key_services(settings: ServerSettings) -> KeyServiceWatch:
-    """Return the watch of the commands that the next start would run."""
+    """Return a monitor for the commands that the next start would run to get its secrets."""
     commands = settings.secret_commands
     if settings.engine.kind == "embedded":
         commands.pop("engine.password_command", None)
@@ -173,7 +173,8 @@ class Server:
             message_log=message_log or MessageLog(),
             refusals=refusals,
             audit=self.audit,
-            # The engine that can't skip the disk is a cluster's, where each queue is a Raft group.
+            # Only the cluster's engine lacks transient delivery. There each new queue costs a Raft
+            # group, so reply queues are reused.
             reply_queues=ReplyQueues(self.audit, reuses=not transient.enabled),
             key_services=_key_services(settings),
             crls=crls if takes_crls and settings.tls.crl_path is not None else None,
@@ -238,7 +239,8 @@ class Server:
         self._failure = asyncio.get_running_loop().create_future()
         engine, catalog = self._engine, self._catalog
         engine.on_failure(self._failed)
-        engine.on_event(catalog.note_event, published=False)  # `note_published` says more
+        # Publications are recorded by `note_published` instead, which has more details.
+        engine.on_event(catalog.note_event, published=False)
         engine.on_group_change(self.context.keys.note_change)
         engine.on_loss(self._announce_loss)
         engine.clock.on_change(self._follow_clock)
@@ -301,14 +303,15 @@ class Server:
                 await self._sharing.compare()
                 self._tls.current.check_start(self._settings.tls.cert_path, self._now_ms())
             else:
-                await self._tls.cache_crls()  # those from other servers, if any
+                await self._tls.cache_crls()  # save any CRLs that came from other servers
             await engine.start()
             if move is not None:
                 await move.start(self._failed)
             if self._sharing is not None:
-                await self._sharing.compare()  # an engine's start can take minutes
+                await self._sharing.compare()  # compare again: the engine's start can take minutes
             directory = self._settings.storage.directory
-            # All servers of a cluster need the same store id, and their queues are not restored.
+            # Only the embedded engine changes its store id after a restore. All servers of a
+            # cluster need the same id, and a restore doesn't affect their queues.
             if self._settings.engine.kind == "embedded":
                 self.context.lost_names.note_loss(last_loss(directory))
             self.context.lost_names.start(directory, catalog.identity, engine.journal_id())
@@ -458,7 +461,7 @@ class Server:
             await asyncio.wait(ends, timeout=2 * limits.LINGER)
 
     def _failed(self, error: Exception) -> None:
-        """Stop the server, because the engine can't confirm any more; it must not seem to work."""
+        """Stop the server after an engine failure, so that it doesn't appear to be working."""
         _log.error("the engine has failed; the server stops", reason=str(error))
         if self._failure is not None and not self._failure.done():
             self._failure.set_exception(error)

@@ -84,7 +84,10 @@ class Session:
         self._writable = asyncio.Event()
         self._closing = False
         self._other_clock_ms: int | None = None
-        """The client's time minus the steady clock's, if it disagreed with the broker's HELLO."""
+        """The client's time minus the steady clock's time, or None.
+
+        It is set only while the client's clock disagrees with the time in the broker's HELLO.
+        """
         self.publishing = PublishHandler(
             context, connection, client, self._read_pause, self._close_if_done, self._fail
         )
@@ -180,17 +183,19 @@ class Session:
             )
 
     def follow_clock(self) -> None:
-        """Have the client reconnect if the broker's clock was corrected since its HELLO.
+        """Ask the client to reconnect if the broker's clock now agrees with the client's.
 
-        A client keeps the time of that HELLO, and refuses to send while its own clock differs.
-        Other clients are left alone: a clock that has become wrong would stop them.
+        A client remembers the time in the broker's HELLO, and refuses to send while its own clock
+        differs from it. Clients that agreed with that time are left alone, because if the broker's
+        clock has become wrong, a new HELLO would stop them.
         """
         if self._other_clock_ms is None or not self.connection.open:
             return
         client_ms = self._context.engine.clock.steady() + self._other_clock_ms
         if abs(client_ms - self._context.now_ms()) <= limits.CLOCK_SKEW * 1000:
             self._other_clock_ms = None
-            # The client may get no other connection until the CA has replaced a postdated CRL.
+            # Send the corrected time along, because the client may be unable to reconnect until the
+            # CA has replaced a postdated CRL.
             reason = "the broker's clock was corrected"
             self.connection.send(Reconnect(reason=reason, now_ms=self._context.now_ms()))
 
@@ -200,7 +205,7 @@ class Session:
             self.connection.send(Reconnect(reason="a queue has lost its messages"))
 
     async def _on_alerts(self, frame: Alerts) -> None:
-        # Only known names: each would be a series in Prometheus.
+        # Keep only known alert names, because each name becomes a series in Prometheus.
         self.alerts = tuple(name for name in CLIENT_ALERTS if name in frame.names)
 
     def _on_nack(self, frame: Nack) -> None:
@@ -217,8 +222,10 @@ class Session:
         self._close_if_done()
 
     def _start_request(self, frame: Request) -> None:
-        """Handle a request in a task of its own; while too many run, or one that is much larger
-        than others, stop reading."""
+        """Handle a request in its own task.
+
+        Reading from the connection pauses while too many requests run, or after a very large one.
+        """
         task = asyncio.get_running_loop().create_task(self._do_request(frame))
         self._requests.add(task)
         task.add_done_callback(self._on_request_done)

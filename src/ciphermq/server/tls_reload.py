@@ -46,7 +46,7 @@ from ciphermq.server.tls_state import (
 _Stamps = tuple[Stamp | None, ...]
 
 _SETTLE: Final = 0.2
-"""Seconds to wait for a person or program that replaces several files."""
+"""Seconds to wait for the remaining files when a person or program replaces several of them."""
 
 _log = get_logger("server")
 
@@ -75,12 +75,13 @@ class TlsReloader(Reloader):
         self._files = files
         self._renewed = renewed
         self.ignores_dates = False
-        """Whether any handshake has ignored dates, so that `renewal.admission` must check them."""
+        """Whether OpenSSL was ever told to ignore dates. If so, `renewal.admission` checks them."""
         self._tls_1_2 = tls_1_2
         self._now_ms = now_ms
         self._steady = SteadyClock()
         self._started_ms = self._steady()
-        # Get the stamps first: files that are replaced while they are read then look new.
+        # Take the stamps before reading, so that a file that is replaced during the read looks new
+        # at the next check.
         self._seen = self._stamps()
         state = load(files, tls_1_2=tls_1_2, renewed=renewed)
         self._of_files = state.verifier
@@ -132,8 +133,8 @@ class TlsReloader(Reloader):
     ) -> bool:
         """Merge `crls` with the ones in use; return whether those or the revocations have changed.
 
-        `client`: who sent them; empty: another server. `store`: the file that caches them, if there
-        is none yet.
+        `client` is the client that sent the CRLs, or empty if another server did. `store` becomes
+        the cache file if the reloader has none yet.
         """
         async with self._changing:
             verifier = self.current.verifier
@@ -155,7 +156,7 @@ class TlsReloader(Reloader):
             self._audit.note("new revocation list", revocation_list=number)
 
     async def cache_crls(self) -> None:
-        """Put the CRLs in use on the disk and into the context, unless they are there."""
+        """Write the CRLs in use to the cache and load them into the TLS context, if necessary."""
         async with self._changing:
             state = self.current
             if self._on_disk == state.in_context == state.verifier.revocation_lists:
@@ -168,15 +169,17 @@ class TlsReloader(Reloader):
         """Write the verifier's CRLs, and return `state` with a context that contains them if
         possible.
 
-        `stamps`: those of the files that `state` was read from. A context is made of the files, so
-        none is made if they have changed: nobody has checked the new ones.
+        `stamps` belong to the files that `state` was read from. Building a context reads those
+        files again. So if they have changed, no context is built, because nobody has checked the
+        new files.
         """
         crls = state.verifier.revocation_lists
         if self._cache is None:
             return state
         write_copy(self._copies, crls)
         try:
-            write_set_aside(self._cache, self._copies, crls)  # first: it may be the former one
+            # Write these first: a CRL that is now set aside may be the one in the cache.
+            write_set_aside(self._cache, self._copies, crls)
             crl_file.write(self._cache, crls)
             self._on_disk = crls
             if state.in_context != crls and self._stamps() == stamps:
@@ -226,7 +229,7 @@ class TlsReloader(Reloader):
         return True
 
     def _has_due_crl(self) -> bool:
-        """Whether the time has come for a CRL that is in `crl_path` or set aside."""
+        """Whether a CRL in `crl_path`, or one that is set aside, has become valid and is unused."""
         in_use = self.current.verifier.revocation_lists
         return crl_merge.merge(in_use, self._of_files.revocation_lists, self._now_ms()) != in_use
 
@@ -240,7 +243,7 @@ class TlsReloader(Reloader):
         self._audit.note("new certificate files refused", reason=reason)
 
     async def _use_newer_crls(self) -> bool:
-        """Merge the file's CRLs of the present CAs; return whether anything has changed."""
+        """Merge the CRLs in `crl_path` that the current CAs signed; return whether any is new."""
         verifier = self.current.verifier
         found = await asyncio.to_thread(self._crls_in_file, verifier)
         before = _in_effect(verifier)
@@ -261,7 +264,10 @@ class TlsReloader(Reloader):
             return []  # this error was logged with the others
 
     def _keep_for_restart(self, verifier: ChainVerifier, in_file: Sequence[RevocationList]) -> None:
-        """Without a cache, store the CRLs in use if `crl_path` alone would not give them again."""
+        """Save the CRLs in use for the next start, if `crl_path` alone wouldn't reproduce them.
+
+        Does nothing if the reloader has a cache, which saves them anyway.
+        """
         crls = verifier.revocation_lists
         if self._cache is not None or self._renewed is None:
             return
@@ -282,7 +288,8 @@ class TlsReloader(Reloader):
         """Return the new state, and a verifier with only the CRLs of `crl_path`."""
         new = load(self._files, tls_1_2=self._tls_1_2, renewed=self._renewed)
         of_files, now_ms = new.verifier, self._now_ms()
-        # A file that is only behind other servers' CRLs must not hold up a new certificate.
+        # With a cache, check dates only after merging in the CRLs in use. `crl_path` may be behind
+        # the other servers' CRLs, and that must not block a new certificate.
         if self._cache is None:
             new.check_dates(self._files.cert_path, now_ms)
         new = new._replace(verifier=of_files.copy())
@@ -310,12 +317,12 @@ class TlsReloader(Reloader):
     def _stamps(self) -> _Stamps:
         files = self._files
         paths = (files.cert_path, files.key_path, files.ca_cert_path, files.crl_path)
-        in_use = certificate_in_use(files, self._renewed)  # changes with the clock too
+        in_use = certificate_in_use(files, self._renewed)  # the choice also depends on the time
         return tuple(stamp(path) for path in (*paths, self._renewed, in_use))
 
 
 def _in_effect(verifier: ChainVerifier) -> list[tuple[bytes, frozenset[int]]]:
-    """Return what decides about a client now. A CRL that only waits for its date doesn't."""
+    """Return the CRLs and revoked serials that apply now, without CRLs that are not valid yet."""
     return [(crl.der, crl.serials) for crl in verifier.revocation_lists]
 
 

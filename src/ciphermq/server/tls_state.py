@@ -32,7 +32,7 @@ from ciphermq.transport import tls
 RENEWED: Final = "renewed-server.crt"
 
 RENEWAL_OVERDUE: Final = 6 * 3600  # limit
-"""With self-renewal, a broker warns when no CRL has come for this long."""
+"""Seconds without a new CRL after which a broker that uses self-renewal warns."""
 
 _TIMER_WAIT: Final = 2 * 3600
 """Seconds after a server's start in which a healthy hourly timer may not have reached it yet."""
@@ -45,7 +45,7 @@ class TlsState(NamedTuple):
     verifier: ChainVerifier
     certificate: x509.Certificate
     files: TlsSection
-    """What was read. Its `cert_path` may be that of a renewed certificate."""
+    """The paths that were read. `cert_path` may be the path of a renewed certificate."""
     stray_key: str | None
     """A warning for the operator if the CA's private key is in the server's directory."""
     in_context: tuple[RevocationList, ...] = ()
@@ -66,16 +66,19 @@ class TlsState(NamedTuple):
             self.verifier.check_issued_here(loaded)
 
     def check_start(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
-        """Like `check_dates`. With self-renewal an expired server starts, so that the CA can reach
-        it; it serves no messages until then."""
+        """Check the dates at the server's start, as `check_dates` does.
+
+        With self-renewal, a server whose certificate has expired may start, so that the CA can
+        reach it and renew it. It serves no messages until then.
+        """
         if not self.verifier.renews or now_ms < dates.validity_ms(self.certificate)[0]:
             self.check_dates(path, now_ms, lists=lists)
 
     def check_dates(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
         """Refuse files that no client could connect with: the clock is wrong, or they expired.
 
-        `path` is the certificate's. Without `lists`, CRLs are not checked. Raises `ClockWrong`,
-        `CertificateError` or `RevocationListStale`.
+        `path` is the certificate's file, for error messages. Without `lists`, CRLs are not checked.
+        Raises `ClockWrong`, `CertificateError` or `RevocationListStale`.
         """
         start_ms = dates.to_ms(self.certificate.not_valid_before_utc)
         expiry_ms = dates.to_ms(self.certificate.not_valid_after_utc)
@@ -117,7 +120,10 @@ class TlsState(NamedTuple):
         }
 
     def on_schedule(self, now_ms: int) -> dict[str, bool]:
-        """Return whether a program still has time to renew each of `expiries_ms`, if one does."""
+        """Return whether the automatic renewal of the certificate and of the CRL is on time.
+
+        The keys are those of `expiries_ms`. Whatever no program renews is left out.
+        """
         verifier, found = self.verifier, {}
         if verifier.renews or verifier.dedicated:
             found["certificate"] = not dates.certificate_warning(self.certificate, "", now_ms)
@@ -127,7 +133,7 @@ class TlsState(NamedTuple):
         return found
 
     def renewal_age(self, now_ms: int) -> float | None:
-        """Return the seconds since the CA's timer last reached this server; None without one."""
+        """Return the seconds since the CA's timer issued the CRL, or None without self-renewal."""
         lists = [crl for crl in self.verifier.revocation_lists if crl.grace_days is not None]
         if not lists:
             return None
@@ -143,7 +149,7 @@ class TlsState(NamedTuple):
         }
 
     def how_to_renew(self, now_ms: int) -> str:
-        """Return what gives the server its next certificate."""
+        """Return advice for the operator on how to get the server's next certificate."""
         if self.verifier.dedicated:
             return "see why its issuer has not renewed it"
         if not self.verifier.renews:
@@ -262,8 +268,8 @@ def _certificates(path: Path) -> list[x509.Certificate]:
 def _look_for_ca_key(files: TlsSection) -> str | None:
     """Look for the CA's private key in the server's directories.
 
-    An attacker who breaks into the server must not find the key that signs certificates. So a key
-    there raises `ConfigError` or, if it is allowed, gives a warning to return.
+    An attacker who breaks into the server must not find the key that signs certificates. So finding
+    it raises `ConfigError`. If `allow_authority_key` is set, a warning is returned instead.
     """
     for directory in {path.parent for path in (files.cert_path, files.key_path)}:
         found = authority.key_beneath(directory)

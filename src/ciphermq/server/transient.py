@@ -5,8 +5,8 @@ every check of a publish. It goes to a consumer of its queue as an ordinary DELI
 consumer's credit, so a receiver of any version takes it. While no consumer has credit, it waits
 here, ahead of the stored messages.
 
-It is delivered once at most. Whatever would requeue or dead-letter a stored message drops a
-transient one, and its publisher gets DROPPED.
+A transient batch is delivered at most once. Whatever would requeue or dead-letter a stored message
+drops a transient one, and its publisher gets DROPPED.
 """
 
 from __future__ import annotations
@@ -38,21 +38,27 @@ from ciphermq.server.engine.interface import Delivery, Engine, EngineSink
 from ciphermq.transport.frame_connection import FrameConnection
 
 TRANSIENT_QUEUE_BYTES: Final = 8 * limits.MIB  # limit
-"""Bytes of requests without disk, or of their replies, that wait for the consumers of one queue.
-Above it the broker refuses them as for a full queue."""
+"""Maximum bytes of non-durable requests or replies that wait for the consumers of one queue.
+
+Above this limit the broker refuses them as it would for a full queue.
+"""
 
 TRANSIENT_BYTES: Final = 64 * limits.MIB  # limit
-"""Bytes of requests without disk, and of their replies, that wait in all queues together. Those
-that a consumer takes at once don't count."""
+"""Maximum bytes of non-durable requests and replies that wait in all queues together.
+
+Messages that a consumer takes at once don't count.
+"""
 
 TRANSIENT_REPLY_WAIT: Final = 60  # limit
-"""Seconds for which a reply without disk waits in a reply queue that has no consumer. The client
-that asked starts its consumer with its first request, or it has gone."""
+"""Seconds for which a non-durable reply waits in a reply queue that has no consumer.
+
+A client starts its consumer with its first request, so after this time it must have gone.
+"""
 
 FIRST_TAG: Final = FIRST_TRANSIENT_TAG
 
 _OVERHEAD: Final = limits.KIB
-"""What a waiting batch takes beside its bytes."""
+"""The memory that a waiting batch takes in addition to its sealed bytes."""
 _SWEEP: Final = 1.0
 """Seconds between checks of the batches that wait."""
 
@@ -71,14 +77,14 @@ class _TransientQueue:
 
     name: str
     consumers: dict[int, EngineSink] = field(default_factory=dict)
-    """By number, in round-robin order."""
+    """The queue's consumers by their number, in round-robin order."""
     waiting: deque[tuple[_TransientBatch, Sealed]] = field(default_factory=deque)
     memory: int = 0
     """The bytes that `waiting` takes."""
     messages: int = 0
     """Messages that wait or are unacked."""
     size: int = 0
-    """The bytes of their batches."""
+    """The size in bytes of the batches that wait or are unacked."""
 
 
 @dataclass(slots=True)
@@ -103,7 +109,10 @@ class TransientQueues:
         self._now_ms = now_ms
         self._credit = engine if isinstance(engine, SharesCredit) else None
         self.enabled = self._credit is not None
-        """Otherwise the server stores transient batches like all others."""
+        """Whether the engine supports transient batches.
+
+        If not, they are stored like all others.
+        """
         self.counters = Counters("transient_messages", "transient_dropped")
         self.memory = 0
         """The bytes that the waiting batches take; 0 if there is none."""
@@ -118,10 +127,10 @@ class TransientQueues:
         """Deliver a batch, or let it wait for a consumer's credit.
 
         Raises:
-            BadRequest: Its route is not one queue by its name.
+            BadRequest: The batch is not addressed to a single queue by name.
             Unroutable: There is no such queue or inbox.
             NoConsumer: Nobody consumes the queue.
-            QueueFull: It would exceed a limit of the queue, or of the memory for waiting.
+            QueueFull: The batch would exceed a limit of the queue, or of the memory for waiting.
         """
         name = _queue_of(header)
         info = self._engine.queue(name)
@@ -235,7 +244,8 @@ class TransientQueues:
         if not queue.consumers and (
             _is_deserted(queue)
             or self._engine.queue(queue.name) is None
-            # Or the replies for killed clients would fill the memory that all queues share.
+            # Without this timeout, replies to killed clients would fill the memory that all queues
+            # share.
             or self._now_ms() - batch.published_ms > TRANSIENT_REPLY_WAIT * 1000
         ):
             return NoConsumer(f"nobody consumes the queue {queue.name!r} any more")
@@ -248,9 +258,11 @@ class TransientQueues:
         return FIRST_TAG <= tag < self._next_tag
 
     def settle(self, tag: int, bits: Bitmap | None, error: CipherMQError | None = None) -> None:
-        """Ack messages of a delivery, or drop them because of `error`; `bits` None: all left.
+        """Ack the messages `bits` of a delivery or, with `error`, drop them.
 
-        The caller has checked that the delivery is its connection's.
+        If `bits` is None, all remaining messages are settled.
+
+        The caller must have checked that the delivery belongs to its connection.
         """
         if (batch := self._unacked.get(tag)) is not None:
             self._settle(batch, batch.live if bits is None else batch.live & bits, error)
@@ -306,12 +318,15 @@ def _queue_of(header: Header) -> str:
 
 
 def _is_deserted(queue: _TransientQueue) -> bool:
-    """Whether nobody will take a batch. A reply can be faster than its consumer's start."""
+    """Whether the queue has no consumer and none is expected.
+
+    A reply queue is never deserted, because a reply can arrive before its consumer has started.
+    """
     return not queue.consumers and reply_queue_owner(queue.name) is None
 
 
 def _check_limits(info: QueueInfo, queue: _TransientQueue, count: int, size: int) -> None:
-    """Raise `QueueFull` as for a stored batch. An empty queue takes any one."""
+    """Raise `QueueFull` as for a stored batch. An empty queue accepts a batch of any size."""
     stored = info.messages_ready + info.messages_unacked + info.messages_delayed
     messages, held, spec = stored + queue.messages, info.bytes + queue.size, info.spec
     if messages and (messages + count > spec.max_messages or held + size > spec.max_bytes):

@@ -58,7 +58,11 @@ class Web:
         not_serving: Callable[[], str | None],
         cluster: ClusterMonitor | None = None,
     ) -> None:
-        """`broker` returns the address for clients; `not_serving` why none are served, or None."""
+        """Create the HTTP server without starting it.
+
+        `broker` returns the address that clients connect to. `not_serving` returns why the broker
+        serves no clients, or None if it does.
+        """
         self._settings = settings
         self._context = context
         self._acceptor = acceptor
@@ -118,8 +122,10 @@ class Web:
         self._server = server
 
     def start_history(self) -> None:
-        """Start watching clients' certificates, and collecting data for the page's charts; called
-        when the engine is ready."""
+        """Start watching clients' certificates, and collecting data for the page's charts.
+
+        Called when the engine is ready.
+        """
         self.client_certificates.start()
         if self._server is not None:
             self._page.history.start()

@@ -4,7 +4,7 @@ A dead letter keeps its sender's signature. A client that could move one into an
 could have any message that it was sent delivered there again, as coming from that sender.
 
 Queues, bindings and rules change after a declaration, so the decision is made each time that
-messages move. It thus holds for every route, and for queues of any age.
+messages move. The decision therefore holds for every route, and for queues of any age.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class DeadLetterPolicy:
     def allows(self, source: QueueSpec, target: QueueSpec) -> bool:
         """Whether the dead letters of `source` may go into `target`.
 
-        They go on behalf of the source's owner, who has chosen their route.
+        The rights of the source's owner decide, because the owner has chosen the route.
         """
         client = source.owner
         if not client or self._may(client, target):
@@ -65,7 +65,8 @@ class DeadLetterPolicy:
         if self._may(client, target):
             return
         if self._access.refuses_foreign_dead_letters:
-            # The client gets no error if other dead letters of the same request have moved.
+            # Report the refusal here, because the client sees no error if other dead letters of the
+            # same request have moved.
             self._report_once(_DIVERTED, client, source, _resource(target))
             self._access.require(client, Action.DEAD_LETTER, _resource(target))
         self._report_once(_ALLOWED, client, source, _resource(target))

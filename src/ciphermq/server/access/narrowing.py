@@ -1,4 +1,4 @@
-"""Finds what new access rules take from a client."""
+"""Finds the rights that a client loses when the access rules change."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ def narrowings(client: str, before: Access, after: Access) -> Iterator[str]:
         )
     kept = after.grants(client)
     for action, target in before.grants(client):
-        # A pattern that matches another's text, stars included, matches all that the other does.
+        # If a new pattern matches the text of an old pattern, stars included, then it also matches
+        # every name that the old pattern does.
         if not any(
             granted in {action, "administer"}
             and each.kind == target.kind

@@ -6,15 +6,16 @@ administrator, or anyone. Only the client itself may consume its inbox. Not even
 may, because acking messages that one can't decrypt destroys them.
 
 Rules in ``[access]`` replace ownership for the clients that they name: such a client may only do
-with queues and exchanges what a rule grants. It keeps its inbox, its queues for replies and
-receipts, its key, its groups and the batches that it published. No rule restricts administrators,
-and a rule that has ``keep_ownership``, or only grants ``dead-letter``, restricts nobody.
+with queues and exchanges what a rule grants. The client still keeps its inbox, its queues for
+replies and receipts, its key, its groups and the batches that it published. No rule restricts
+administrators, and a rule that has ``keep_ownership``, or only grants ``dead-letter``, restricts
+nobody.
 
 The queue of a group is an inbox with several clients: the members in the newest record that the
 group's owner has signed. Rules neither add nor remove members.
 
-A client's queue for a topic is a further inbox, which that client declares itself. A rule for the
-client's inbox, or for its dead letters, also covers those of its topics.
+A client's queue for a topic is an additional inbox, which the client declares itself. A rule for
+the client's inbox also covers its topic queues, and the same holds for their dead-letter queues.
 """
 
 from __future__ import annotations
@@ -76,7 +77,9 @@ class ResourceKind(Enum):
     PAYLOAD = "payload"
     """The queue for the chunks of a large payload."""
     DELIVERY = "the payload of a delivery"
-    """A delivery's owner is the client that has the delivery unacked on this connection."""
+    """The large payload behind a delivery. Its owner is the client that has the delivery unacked on
+    this connection.
+    """
     GROUP = "the queue of the group"
     BATCH = "batch"
     CLIENT = "client"
@@ -120,10 +123,11 @@ class Right(NamedTuple):
     """Who may take an action."""
 
     relation: Relation
-    """The relations to the resource that allow it."""
+    """The relations to the resource that allow the action."""
     grants: tuple[GrantedAction, ...] | None = None
-    """The granted actions of a rule that allow it; ``administer`` allows all. None: rules have no
-    effect on it."""
+    """The words in a rule's ``actions`` that allow the action; ``administer`` always does. None if
+    rules have no effect on the action.
+    """
 
 
 RIGHTS: Final[Mapping[tuple[Action, ResourceKind], Right]] = {
@@ -147,7 +151,8 @@ RIGHTS: Final[Mapping[tuple[Action, ResourceKind], Right]] = {
     (Action.DELETE, ResourceKind.QUEUE): Right(_MANAGER, ("configure",)),
     (Action.DELETE, ResourceKind.INBOX): Right(_MANAGER, ()),
     (Action.DELETE, ResourceKind.GROUP): Right(_MANAGER, ()),
-    # Binding a queue changes the queue, and gives it messages from the exchange.
+    # Binding a queue changes the queue and gives it the exchange's messages, so it needs a right to
+    # both.
     (Action.BIND, ResourceKind.EXCHANGE): Right(_MANAGER, ("consume", "configure")),
     (Action.BIND, ResourceKind.QUEUE): Right(_MANAGER, ("configure",)),
     (Action.BIND, ResourceKind.INBOX): Right(_MANAGER, ()),
@@ -159,7 +164,8 @@ RIGHTS: Final[Mapping[tuple[Action, ResourceKind], Right]] = {
     (Action.PEEK, ResourceKind.INBOX): Right(_MANAGER, ()),
     (Action.PEEK, ResourceKind.GROUP): Right(_MANAGER, ()),
     (Action.REDRIVE, ResourceKind.QUEUE): Right(_MANAGER, ()),
-    # `publish` is not enough: a dead letter is a message that another client has signed.
+    # The right to `publish` is not enough here, because a dead letter is a message that another
+    # client has signed.
     (Action.DEAD_LETTER, ResourceKind.QUEUE): Right(_MANAGER, ("dead-letter",)),
     (Action.DEAD_LETTER, ResourceKind.INBOX): Right(_MANAGER, ("dead-letter",)),
     (Action.DEAD_LETTER, ResourceKind.GROUP): Right(_MANAGER, ("dead-letter",)),
@@ -199,7 +205,7 @@ _OBJECT: Final[Mapping[ResourceKind, str]] = {
     ResourceKind.CLIENT: "broker",
     ResourceKind.BROKER: "broker",
 }
-"""The name of each kind in rules."""
+"""The word that rules use for each kind of resource."""
 
 DEFAULT_EXCHANGE: Final = Resource(ResourceKind.DEFAULT_EXCHANGE)
 REVOCATION_LIST: Final = Resource(ResourceKind.REVOCATION_LIST)
@@ -213,7 +219,9 @@ class Decision(NamedTuple):
     allowed: bool
     reason: str
     rule: str = ""
-    """A rule that would allow it, as in the configuration; empty if none can, or none is needed."""
+    """A rule that would allow the action, in the configuration's syntax. Empty if no rule can allow
+    it, or if none is needed.
+    """
 
 
 class _Rule(NamedTuple):
@@ -227,7 +235,7 @@ class _Rule(NamedTuple):
     replaces_ownership: bool
 
     def grants(self, actions: Iterable[str], kind: str, name: str) -> bool:
-        """Whether it grants one of `actions` on that object."""
+        """Whether this rule grants any of `actions` on the object with this `kind` and `name`."""
         return not self.actions.isdisjoint(actions) and any(
             each.kind == kind and matches(each.name, name) for each in self.objects
         )
@@ -265,7 +273,10 @@ class Access:
         self._rules_for = lru_cache(MAX_ACCESS_DECISIONS)(self._find_rules)
 
     def decide(self, client: str, action: Action, resource: Resource) -> bool:
-        """Whether `client` may do that. Cached, because it is called for each batch."""
+        """Whether `client` may take `action` on `resource`.
+
+        Cached, since every batch is checked.
+        """
         return self._decided(client, action, resource).allowed
 
     def _find_rules(self, client: str) -> tuple[_Rule, ...]:
@@ -274,7 +285,7 @@ class Access:
         )
 
     def explain(self, client: str, action: Action, resource: Resource) -> Decision:
-        """Return whether `client` may do that, and by which rule."""
+        """Decide whether `client` may take `action` on `resource`, and give the reason."""
         found = RIGHTS.get((action, resource.kind))
         if found is None:
             return Decision(False, "nobody may")
@@ -312,7 +323,7 @@ class Access:
         return self.rule_for(client, action, resource)
 
     def rule_for(self, client: str, action: str, resource: Resource) -> str:
-        """Return a rule that grants `client` that action, and takes none of its rights away."""
+        """Return the text of a rule that grants `action` and takes no right from `client`."""
         kind = _OBJECT[resource.kind]
         target = kind if kind == "broker" else f"{kind}:{_lasting_name(resource)}"
         keep = action != "dead-letter" and not self.has_rules(client)
@@ -351,7 +362,7 @@ class Access:
         return any(rule.grants(("configure", "administer"), kind, name) for rule in rules)
 
     def is_named(self, client: str) -> bool:
-        """Whether the configuration has this client id, and not just a pattern for it."""
+        """Whether the configuration mentions this client by its exact id, not just by a pattern."""
         return client in self._named
 
     def has_object(self, kind: str, name: str) -> bool:
@@ -360,21 +371,23 @@ class Access:
         return any(each.kind == kind and matches(each.name, name) for each in objects)
 
     def require(self, client: str, action: Action, resource: Resource) -> None:
-        """Raise `AccessRefused` unless `client` may do that.
+        """Raise `AccessRefused` unless `client` may take `action` on `resource`.
 
-        The error says who may, and which rule would allow it.
+        The error says who may take the action, and which rule would allow it.
         """
         if not self.decide(client, action, resource):
             decision = self.explain(client, action, resource)
             rule = f"; a rule that would allow it: {decision.rule}" if decision.rule else ""
             reason = decision.reason
-            if not resource.owner or self.has_rules(client):  # rules hide whether a queue exists
+            # A client with rules must not learn whether the queue exists, so it always gets the
+            # hint.
+            if not resource.owner or self.has_rules(client):
                 reason += _if_group(action, resource)
             raise AccessRefused(f"{client!r} may not {action.value} {resource}: {reason}{rule}")
 
 
 def queue_to_declare(name: str, client: str) -> Resource:
-    """Return a queue that `client` wants to declare; raise `AccessRefused` if it never may."""
+    """Return the resource for a queue to be declared; raise `AccessRefused` if it is reserved."""
     if name.startswith(DEAD_PREFIX):
         raise AccessRefused(
             f"{name!r} can't be declared: a dead-letter queue is made with the first dead letter"
@@ -408,7 +421,8 @@ def format_rule(
     }
     if keep_ownership:
         members["keep_ownership"] = True
-    # TOML refuses the surrogate pairs with which JSON escapes some characters.
+    # Don't escape non-ASCII characters: JSON would use surrogate pairs for some, which TOML
+    # refuses.
     pairs = (f"{name} = {json.dumps(each, ensure_ascii=False)}" for name, each in members.items())
     return "{" + ", ".join(pairs) + "}"
 
@@ -425,21 +439,24 @@ def _own(resource: Resource, client: str) -> bool:
 
 
 def _is_of_topic(resource: Resource) -> bool:
-    """Whether it is its owner's queue for a topic, or has the dead letters of such a queue."""
+    """Whether the resource is its owner's topic queue, or the dead-letter queue of one."""
     subscriber = topic_subscriber(resource.name.removeprefix(DEAD_PREFIX))
     return _OBJECT[resource.kind] == "queue" and subscriber == resource.owner
 
 
 def _names(resource: Resource) -> tuple[str, ...]:
-    """Return the names that patterns are compared with."""
+    """Return the names under which a rule's pattern can match the resource."""
     if _is_of_topic(resource):
         return resource.name, resource.name.partition("/")[0]
     return (resource.name if _OBJECT[resource.kind] != "broker" else "",)
 
 
 def _lasting_name(resource: Resource) -> str:
-    """Return a pattern for the resource that still fits when its owner has started again: each
-    connection has another queue for replies, and each Outbox another for receipts."""
+    """Return a name or pattern that still matches the resource after its owner restarts.
+
+    Each connection has a new reply queue, and each Outbox has its own receipt queue, so the random
+    end of those names is replaced by ``*``.
+    """
     source = resource.name.removeprefix(DEAD_PREFIX)
     if resource.kind is ResourceKind.QUEUE and (
         reply_queue_owner(source) or receipt_queue_owner(source)
@@ -449,7 +466,10 @@ def _lasting_name(resource: Resource) -> str:
 
 
 def _if_group(action: Action, resource: Resource) -> str:
-    """A missing group looks like a plain queue, and the rule for that queue would not help."""
+    """Return a hint for the refusal if the queue's name could be that of a missing group.
+
+    A missing group looks like a plain queue, and the rule suggested for that queue would not help.
+    """
     owner = group_owner(resource.name)
     if (action, resource.kind) != (Action.CONSUME, ResourceKind.QUEUE) or owner is None:
         return ""

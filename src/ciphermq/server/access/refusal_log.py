@@ -1,4 +1,4 @@
-"""Logs every refusal of access, at a rate that no client can raise."""
+"""Logs every refusal of access, with a rate limit so that no client can flood the log."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ REFUSAL_LOG_INTERVAL: Final = 60.0
 """Seconds in which the same refusal is logged once. Its repetitions are counted."""
 
 MAX_REFUSALS_LOGGED: Final = 20
-"""Different refusals of one client that are logged in an interval. Further ones are counted."""
+"""Maximum different refusals of one client that are logged in an interval. Further ones are only
+counted.
+"""
 
 _log = get_logger("server")
 
 
 class RefusalLog:
-    """Logs a refusal at once if it is new, and else as a count at the end of the interval."""
+    """Logs a new refusal at once, and its repetitions as a count at the end of the interval."""
 
     def __init__(self) -> None:
         self._repeats: dict[str, Counter[str]] = {}

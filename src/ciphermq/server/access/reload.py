@@ -3,8 +3,9 @@
 The configuration is read again when its file has changed. If any part of it is invalid, the present
 rules stay and the log says why. Only the section ``[access]`` takes effect.
 
-A half-saved file can be valid, and the defaults allow more than most rules do. So the server takes
-only a file that is the same at two reads, and drops ``[access]`` only when it is asked to reload.
+A half-saved file can be valid, and the defaults allow more than most rules do. So the server only
+accepts a file that is identical in two reads, and accepts the removal of ``[access]`` only when an
+operator asks for the reload.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ def _content(path: Path) -> bytes | None:
     try:
         return textfile.read_config(path)
     except OSError:
-        return None  # loading it gives the reason
+        return None  # loading the file will report the reason
 
 
 class AccessReloader(Reloader):
@@ -72,9 +73,11 @@ class AccessReloader(Reloader):
         audit: AuditTrail | None = None,
         connected: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """`path`: the file of `settings`; None: there is nothing to reload.
+        """Create the reloader for the configuration file `path`, from which `settings` were read.
 
-        `audit`: the audit trail that records changes. `connected` returns the connected clients.
+        If `path` is None, nothing is ever reloaded.
+
+        Changes are recorded in `audit`. `connected` returns the ids of the connected clients.
         """
         super().__init__("the access rules")
         self._audit = audit or NoTrail()
@@ -84,7 +87,9 @@ class AccessReloader(Reloader):
         self._settle_unasked = max(_SETTLE, min(_SETTLE_UNASKED, settings.tls.reload_seconds))
         self._path = path
         self._seen: Stamp | None = None
-        """The stamp of the file last read; None at first, since it may differ from `settings`."""
+        """The stamp of the file when it was last read. It is None at first, because the file may
+        have changed since `settings` were read.
+        """
         self.counters = Counters("access_reloads", "access_reloads_failed")
 
     async def _reload_if_new(self, *, requested: bool) -> bool:
@@ -98,7 +103,8 @@ class AccessReloader(Reloader):
             return False
         # Wait, because a half-written file may be valid and grant less, or more.
         content = await asyncio.to_thread(_content, path)
-        with suppress(TimeoutError):  # SIGHUP doesn't wait for an automatic reload
+        # A SIGHUP during the wait ends it, and is handled by the next check.
+        with suppress(TimeoutError):
             async with asyncio.timeout(_SETTLE if requested else self._settle_unasked):
                 await self._woken.wait()
             return False
@@ -110,7 +116,7 @@ class AccessReloader(Reloader):
                 self._seen = found
             return False
         if await asyncio.to_thread(lambda: (self._stamp(), _content(path))) != (found, content):
-            return False  # changed meanwhile: the next check reads it again
+            return False  # the file changed meanwhile: the next check reads it again
         repaired = self._refused is not None
         self._seen, self._refused = found, None
         taken = self._use(new)

@@ -1,4 +1,4 @@
-"""Finds what new access rules allow that the former ones refused."""
+"""Finds what new access rules allow that the former rules refused."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ciphermq.server.settings.access_rules import AccessSection
 def widenings(before: AccessSection, after: AccessSection) -> Iterator[str]:
     """Yield a sentence for each change that can give a client a right.
 
-    Patterns are compared as text, so replacing one with a narrower one is reported too.
+    Patterns are compared as text, so replacing a pattern with a narrower one is reported too.
     """
     if before.allow_all:
         return

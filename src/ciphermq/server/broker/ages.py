@@ -1,6 +1,6 @@
-"""How old a queue's messages are: for operators, and for receivers that delete old keys.
+"""Computes the age of a queue's messages, for operators and for receivers that delete old keys.
 
-Both answers take a pass over entries, so neither is a part of `Queue.info`.
+Both ages need a pass over the queue's entries, so neither is part of `Queue.info`.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from ciphermq.server.broker.state import BrokerState
 
 
 def earliest(times_ms: Iterable[int], since_ms: int = 0) -> int:
-    """Return the earliest time that is not before `since_ms`. The time 0 stands for none."""
+    """Return the earliest time that is not before `since_ms`, or 0. Times of 0 are ignored."""
     return min((each for each in times_ms if each and each >= since_ms), default=0)
 
 
 def oldest_message_ms(queue: Queue) -> int:
-    """Return since when the oldest ready, unacked or retried message has waited; 0: none does."""
+    """Return since when the oldest ready, unacked or retried message has waited, or 0 if none."""
     entries = chain((held.entry for held in queue.held.values()), queue.retried)
     return earliest(chain((entry.waiting_ms for entry in entries), [queue.oldest_ready_ms()]))
 
@@ -30,7 +30,8 @@ def oldest_message_ms(queue: Queue) -> int:
 def needs_key(entry: QueueEntry) -> bool:
     """Whether a receiver should keep the key that an entry is sealed to.
 
-    A sender that the receiver has refused must not be able to keep its old keys alive.
+    Dead letters from a sender that the receiver has refused don't count. Otherwise that sender
+    could stop the receiver from deleting its old keys.
     """
     if (dead := entry.dead) is None or entry.batch.foreign:
         return not entry.batch.foreign
@@ -38,9 +39,9 @@ def needs_key(entry: QueueEntry) -> bool:
 
 
 def oldest_sealed_ms(state: BrokerState, queue: Queue, since_ms: int) -> int:
-    """Return the earliest sealing time from `since_ms` on among a queue's batches; 0: none.
+    """Return when the queue's oldest batch was sealed, ignoring batches from before `since_ms`.
 
-    The time may be too early, but never too late.
+    Returns 0 if there is no such batch. The time may be too early, but never too late.
     """
     return earliest(_sealing_times(state, queue, since_ms), since_ms)
 
@@ -50,7 +51,8 @@ def _sealing_times(state: BrokerState, queue: Queue, since_ms: int) -> Iterator[
         batch = entry.batch
         yield batch.id >> TIME_SHIFT
         if state.payloads.found and state.payloads.is_manifest(batch.sender, batch.id):
-            with suppress(NotFound):  # a resumed upload has chunks from days before its manifest
+            # After a resumed upload, the first chunk can be days older than the manifest.
+            with suppress(NotFound):
                 yield state.payloads.chunk(batch, 1).id >> TIME_SHIFT
     for page in queue.sealed.pages:
         if state.pager is not None and (span := state.pager.sealing_span(page)):

@@ -35,12 +35,15 @@ from ciphermq.server.broker.state import BrokerState
 SHARED_BYTES: Final = 1 * limits.MIB  # limit
 """When consumers with little credit share a batch, each delivery carries the whole batch.
 
-All of these deliveries together have at most this many bytes; otherwise the parts are larger.
+All of these deliveries together may have at most this many bytes. To stay below the limit, the
+batch is split into fewer, larger parts.
 """
 
 CANDIDATE_GROUP_SIZE: Final = 32  # limit
-"""Poison-message candidates that are first delivered together, before they go one by one. So a
-batch of 1024 with one poison message is delivered some 64 times, not 1024 times."""
+"""The size of the groups in which poison-message candidates are delivered before they are delivered
+one by one. With these groups, a batch of 1024 that contains one poison message is delivered about
+64 times, not 1024 times.
+"""
 
 
 _EXPIRED_PER_DELIVERY: Final = 16
@@ -65,10 +68,10 @@ class Assignment:
         return queue
 
     def next_delivery(self, queue: Queue, now: int) -> Unacked | None:
-        """Deliver the oldest messages of a queue to its next consumer; None if none can go now.
+        """Deliver a queue's oldest messages to its next consumer; return None if none can go now.
 
-        If the queue is still busy after None, too many entries had expired: serve the other queues,
-        then call again.
+        If the result is None but the queue is still marked busy, the call has stopped after
+        skipping many expired entries. The caller should serve the other queues, then call again.
         """
         state = self._state
         if queue.spec.paused:
@@ -78,7 +81,8 @@ class Assignment:
         consumer = None if entry is None else self._next_consumer(entry)
         only_foreign = entry is not None and consumer is None and not entry.batch.foreign
         if only_foreign:
-            # No consumer takes the oldest message, which is sealed. Try the oldest foreign one.
+            # The oldest message is a sealed batch, and no consumer can take it now. A consumer of
+            # foreign messages may still be free, so try the oldest foreign message.
             entry = (
                 self._oldest(queue, now, _EXPIRED_PER_DELIVERY, only_foreign=True)
                 if queue.consumers.waits
@@ -94,14 +98,15 @@ class Assignment:
         if not (consumer.free_redeliveries and held.redelivered):
             consumer.credit -= held.bits.bit_count()
         if queue.messages == queue.unacked + queue.parked_messages:
-            state.busy.pop(queue, None)  # that was all
+            state.busy.pop(queue, None)  # no ready message is left
         return held
 
     def _next_consumer(self, entry: QueueEntry, *, only_foreign: bool = False) -> Consumer | None:
-        """Return the next consumer that may have this entry beside its unacked messages.
+        """Return the next consumer that may receive this entry, given what it has unacked.
 
-        `only_foreign`: older sealed messages are waiting. Only consumers that can't take those may
-        have the entry, so that it doesn't overtake them for the others.
+        `only_foreign` says that older sealed messages are waiting. Then only consumers that can't
+        take sealed messages are eligible, because for any other consumer the entry would overtake
+        them.
         """
         candidates, deliveries = bool(_next_candidates(entry)), self._state.deliveries
 
@@ -115,9 +120,9 @@ class Assignment:
     def fetch(
         self, name: str, *, owner: object, messages: int, now: int, kind: MessageKind | None = None
     ) -> list[Unacked]:
-        """Deliver the oldest batches to the owner, until it has `messages` or none is left.
+        """Deliver the oldest batches to `owner`, until it has `messages` or the queue has no more.
 
-        `kind`: deliver only foreign messages, as this kind prescribes.
+        If `kind` is given, only foreign messages are delivered, by that kind's rules.
         """
         queue, deliveries = self._state.queue(name), self._state.deliveries
         admit(queue, exclusive=False)
@@ -157,7 +162,7 @@ class Assignment:
             if consumer is not None:
                 bits = bitmap.lowest(bits, _part(entry, bits.bit_count(), consumer))
         if entry.history is not None and (dead := entry.history.dead) and dead.parts:
-            _, bits = first_reason(dead, bits)  # a delivery states one reason
+            _, bits = first_reason(dead, bits)  # a delivery can carry only one dead-letter reason
         entry.queue.take(entry, bits)
         return self._state.deliveries.add(
             entry,
@@ -188,7 +193,7 @@ class Assignment:
 
 
 def _next_candidates(entry: QueueEntry) -> Bitmap:
-    """Return the poison-message candidates to deliver next; 0 if the next message isn't one."""
+    """Return the poison-message candidates to deliver next, or 0 if the next message isn't one."""
     if entry.history is None or entry.history.crashes is None or entry.queue.is_dead:
         return 0
     ready = entry.ready
@@ -211,7 +216,8 @@ def _part(entry: QueueEntry, ready: int, consumer: Consumer) -> int:
         return max(consumer.most_credit, -(-ready // 4))
     if ready == 1 or sharing < 2:
         return ready
-    # Unacked messages count as well: while other batches follow, whole batches are delivered.
+    # A fair share is computed from all of the queue's messages, including unacked ones. So while
+    # more batches are waiting, the share is large enough for whole batches to be delivered.
     fair = -(-(queue.messages - queue.parked_messages) // sharing)
     cheap = -(-ready * entry.batch.size // SHARED_BYTES)
     shrinking = min(-(-ready // (2 * sharing)), cheap)

@@ -57,9 +57,11 @@ from ciphermq.server.broker.times import Times
 from ciphermq.server.broker.topology import Topology
 
 _SWEEP: Final = 256
-"""Timers of each type that one sweep handles, so that a million don't block the event loop."""
+"""Maximum timers of each type that one sweep handles, so that a million timers don't block the
+event loop.
+"""
 _SWEEP_CHUNKS: Final = 2048
-"""How many chunks of payloads one sweep removes: that takes 5 ms."""
+"""Maximum chunks of payloads that one sweep removes, which takes 5 ms."""
 
 
 class Accepted(NamedTuple):
@@ -68,7 +70,9 @@ class Accepted(NamedTuple):
     lsn: int
     """The record that must be durable before the publish is confirmed."""
     seq: int
-    """The batch's seq; for a duplicate, the original's, or 0 if the original is durable already."""
+    """The batch's sequence number. For a duplicate it is the original's, or 0 if the original is
+    durable already.
+    """
     queues: int
     """How many queues took the batch; 0 for a duplicate."""
     duplicate: bool
@@ -77,8 +81,8 @@ class Accepted(NamedTuple):
 class Broker:
     """Decides what happens to each message.
 
-    Refusals are `ciphermq.errors.Refused` and change nothing. `now` is a steady time in
-    milliseconds and never decreases; `set_times` says how far the time of day is from it.
+    A refusal raises `ciphermq.errors.Refused` and changes nothing. `now` is a steady time in
+    milliseconds that never decreases, and `set_times` gives its offset from the time of day.
     """
 
     def __init__(self, port: JournalPort, bounds: BrokerLimits | None = None) -> None:
@@ -108,8 +112,8 @@ class Broker:
     ) -> Accepted:
         """Put a batch into all its queues, or into none.
 
-        `fingerprint`: 16 bytes that distinguish the batch's bytes from others.
-        `due_ms`: when the batch may first be delivered.
+        `fingerprint` is 16 bytes that identify the batch's content, for deduplication. `due_ms` is
+        when the batch may first be delivered.
 
         Raises `ConflictingDuplicate`, `Unroutable`, `NotFound`, `QueueFull`, `ResourceLimit`.
         """
@@ -216,7 +220,7 @@ class Broker:
         return queues
 
     def check_route(self, header: Header, size: int) -> None:
-        """Raise what `targets` raises, or `QueueFull` if one of these queues is too small."""
+        """Raise as `targets` does, or `QueueFull` if `size` bytes can never fit a target queue."""
         for queue in self.targets(header):
             queue.check_fits(size)
 
@@ -255,7 +259,7 @@ class Broker:
                 state.pager.page_out(queue, lsn)
 
     def undo(self, lsn: int) -> None:
-        """Remove the batch of record `lsn` from all its queues: the disk was full."""
+        """Remove the batch of record `lsn` from all its queues, because the disk was full."""
         state = self.state
         for batch in self._not_durable:
             if batch.seq == lsn:
@@ -287,12 +291,12 @@ class Broker:
     ) -> tuple[Consumer, list[Consumer]]:
         """Add a consumer; return it and the consumers that it supersedes.
 
-        It supersedes those of the same client and name on this queue; their unacked messages become
-        ready before it gets any. A consumer without a name supersedes none.
+        The new consumer supersedes this queue's consumers with the same client and name. Their
+        unacked messages become ready before it gets any. A consumer without a name supersedes none.
 
-        `instance`: the same on all connections of one receiver, see `Retries.reconnected`.
-        `exclusive`: see `ciphermq.server.broker.exclusive`.
-        `kind`: the consumer takes only foreign messages, as this kind prescribes.
+        `instance` is an id that is the same on all connections of one receiver, see
+        `Retries.reconnected`. For `exclusive`, see `ciphermq.server.broker.exclusive`. If `kind` is
+        given, the consumer takes only foreign messages, by that kind's rules.
         """
         queue = self.state.queue(name)
         superseded = [
@@ -324,14 +328,14 @@ class Broker:
             self._resume(consumer)
 
     def resume(self, owner: object) -> None:
-        """Deliver to the owner's consumers again: its connection may be writable."""
+        """Resume deliveries to the owner's consumers, because its connection may be writable."""
         for consumer in self.state.deliveries.consumers_of(owner):
             self._resume(consumer)
 
     def _resume(self, consumer: Consumer) -> None:
         queue = consumer.queue
         queue.consumers.ready(consumer)
-        if queue.messages > queue.unacked:  # a consumer that keeps up has nothing waiting
+        if queue.messages > queue.unacked:  # skip the wake-up if no message is waiting
             self.state.wake(queue)
 
     def cancel(self, number: int, *, release: bool, now: int) -> ConsumerSink | None:
@@ -357,7 +361,8 @@ class Broker:
     def release(self, owner: object, now: int, *, lost: bool = False) -> None:
         """End a connection's consumers and make its unacked messages ready again.
 
-        `lost`: the connection broke, perhaps because of a message that was unacked on it.
+        `lost` says that the connection broke. That counts as a consumer crash, because one of its
+        unacked messages may have been the cause.
         """
         deliveries = self.state.deliveries
         self._superseded.ended(owner, lost=lost)
@@ -371,14 +376,15 @@ class Broker:
         deliveries.forget(owner)
 
     def return_undelivered(self, held: Unacked, now: int) -> None:
-        """Make a delivery's messages ready as they were: it never reached its consumer."""
+        """Requeue a delivery that never reached its consumer, without counting it as delivered."""
         if held.bits:
             self._retries.returned(held, now, delivered=False)
 
     def requeue(self, client: str, batch_id: bytes, now: int) -> None:
         """Deliver the client's unacked foreign message again.
 
-        Raises `NotFound` if no queue holds it, `AccessRefused` if it belongs to another client.
+        Raises `NotFound` if no queue holds the message, `AccessRefused` if it belongs to another
+        client.
         """
         state = self.state
         batch = state.foreign_index.find(client, int.from_bytes(batch_id, "big"))
@@ -389,8 +395,8 @@ class Broker:
     def chunk(self, owner: object, tag: int, number: int, now: int) -> StoredBatch:
         """Return a chunk of the payload whose manifest is the unacked delivery `tag`.
 
-        Restarts the ack timeout of that delivery. Raises `PreconditionFailed` if it is not unacked
-        any more, `NotFound` if there is no such chunk.
+        Restarts the ack timeout of that delivery. Raises `PreconditionFailed` if the delivery is
+        settled or has timed out, `NotFound` if there is no such chunk.
         """
         return self.state.payloads.chunk(self.reading(owner, tag, now).batch, number)
 
@@ -405,7 +411,7 @@ class Broker:
     # --- settling -----------------------------------------------------------------------------
 
     def ack(self, owner: object, tag: int, bits: Bitmap | None, now: int) -> None:
-        """Remove these messages of a delivery; with `bits` None, all that are unsettled."""
+        """Remove the messages `bits` of a delivery, or all unsettled ones if `bits` is None."""
         found = self._find(owner, tag, bits, now)
         if found is None:
             self._ack_late(owner, tag, bits)
@@ -449,8 +455,8 @@ class Broker:
     ) -> None:
         """Redeliver these messages later or, without `requeue`, dead-letter them with the reason.
 
-        `delay_ms`: the delay before redelivery. If None, a back-off, or no delay if `tried` is
-        false.
+        `delay_ms` is the delay before the redelivery. If it is None, the usual back-off applies, or
+        no delay if `tried` is false.
         """
         found = self._find(owner, tag, bits, now)
         if found is None:
@@ -468,7 +474,7 @@ class Broker:
     def _find(
         self, owner: object, tag: int, bits: Bitmap | None, now: int
     ) -> tuple[Unacked, Bitmap] | None:
-        """Return the delivery and which of its messages are meant; None if they are settled."""
+        """Return the delivery and the unsettled part of `bits`, or None if all are settled."""
         held = self.state.deliveries.find(owner, tag)
         if held is None:
             return None
@@ -494,13 +500,14 @@ class Broker:
     # --- time ---------------------------------------------------------------------------------
 
     def set_times(self, times: Times, now: int) -> None:
-        """Follow the time of day, which has jumped or was confirmed."""
+        """Apply new clock offsets, after the time of day has jumped or was confirmed."""
         state = self.state
         before, state.times = state.times, times
         state.dedup.set_offset(times.day_offset)
         if times.day_offset >= before.day_offset:
             return
-        # Delay messages again that only a wrong clock made due, unless they were already delivered.
+        # The clock was set back. Delayed messages that only the wrong time had made due are delayed
+        # again, unless they have already been delivered.
         for batch in state.batches.values():
             for entry in batch.all_entries():
                 early = entry.due_ms > times.of_day(now)
@@ -559,23 +566,25 @@ class Broker:
         return ended
 
     def _time_out(self, now: int) -> list[Consumer]:
-        """Take back the overdue deliveries; return the exclusive consumers that end with them."""
-        stalled: dict[Queue, int] = {}  # with the tag of its oldest delivery
+        """Take back the overdue deliveries; return the exclusive consumers that this ends."""
+        stalled: dict[Queue, int] = {}  # the tag of each exclusive queue's oldest delivery
         for held in self.state.deliveries.overdue(now, _SWEEP):
             queue = held.entry.queue
-            # Keyed handlers settle out of order, so any later delivery may have waited for its key.
+            # Keyed handlers settle messages out of order. So in an exclusive queue, any delivery
+            # after the oldest may just have waited for its key, and is not blamed for the timeout.
             waited = queue.exclusive and held.tag > stalled.setdefault(
                 queue, next(iter(queue.held))
             )
             self._retries.timed_out(held, now, waited=waited)
-        # Otherwise they would get these messages again behind newer ones, and a standby never.
+        # End the exclusive consumers that have timed out. Otherwise they would get these messages
+        # again after newer ones, out of order, and a standby would never take over.
         ended = [consumer for queue in stalled for consumer in queue.consumers]
         for consumer in ended:
             self._end(consumer, now)
         return ended
 
     def _expired(self, until_ms: int) -> list[QueueEntry]:
-        """Return some expired entries, from memory or from a page: those that expired first."""
+        """Return some of the entries that expired first, from memory or from a page."""
         state = self.state
         if state.pager is not None:
             paged_ms, next_ms = state.pager.expiries.deadline, state.expiries.deadline
@@ -609,7 +618,10 @@ class Broker:
         return before - queue.messages
 
     def peek(self, name: str, batches: int, offset: int = 0, pos: int = 0) -> list[QueueEntry]:
-        """Return durable entries, unacked or not: from `pos` on, or else after `offset` others."""
+        """Return up to `batches` durable entries, including unacked ones.
+
+        The entries begin at `pos` if that is given, or else after the first `offset` entries.
+        """
         queue = self.state.queue(name)
         most = min(batches, limits.MAX_PEEK)
         if pos:
@@ -625,7 +637,8 @@ class Broker:
     def take_out(self, name: str, batches: int, size: int) -> list[QueueEntry]:
         """Take a queue's oldest batches out of delivery, to move them to another engine.
 
-        Returns at most `batches`, of about `size` bytes including their large payloads.
+        Returns at most `batches` entries, with about `size` bytes in all, including their large
+        payloads.
         """
         state, queue = self.state, self.state.queue(name)
         found: list[QueueEntry] = []
@@ -638,11 +651,11 @@ class Broker:
         return found
 
     def keep(self, entry: QueueEntry) -> None:
-        """Leave a batch that was taken out in its queue, and hold it back until the next start."""
+        """Leave a batch from `take_out` in its queue, undelivered until the next start."""
         entry.queue.park(entry, entry.live)
 
     def moved(self, entry: QueueEntry) -> None:
-        """Remove a batch that was taken out: another engine has it."""
+        """Remove a batch that `take_out` returned, because the other engine has it now."""
         record = AckRecord(entry.queue.id, entry.pos, bitmap.encode(entry.live, entry.batch.count))
         self.state.port.append(RecordKind.ACK, encode(record))
         self.state.remove(entry, entry.live)
@@ -661,10 +674,12 @@ class Broker:
 
         The batch is not delivered until the record is durable and `taken_in` is called.
 
-        `fields`: the fields of a `StoredBatch` after its seq.
+        `fields` are the fields of a `StoredBatch`, without its seq.
         """
         state = self.state
-        # A copy names its batch by the number of another record, and this one has no effect.
+        # The batch is written as a COPY record, which needs the lsn of an earlier record as the
+        # batch's seq. So we first append an empty ACK, which has no effect but to provide that
+        # number.
         seq = state.append(RecordKind.ACK, AckRecord(0, 0, b""))
         batch = state.add_batch(seq, *fields)
         entry = QueueEntry(batch, queue, seq, live, live, history)
@@ -679,9 +694,9 @@ class Broker:
         return self.copy(batch, sealed), entry
 
     def taken_in(self, entry: QueueEntry, now: int) -> None:
-        """Deliver a batch that was taken in: its record is durable."""
+        """Make a batch from `take_in` available for delivery, now that its record is durable."""
         state, queue = self.state, entry.queue
-        if state.queues.get(queue.spec.name) is not queue:  # deleted meanwhile
+        if state.queues.get(queue.spec.name) is not queue:  # the queue was deleted meanwhile
             state.remove(entry, entry.live)
             return
         if entry.due_ms > state.times.of_day(now):
@@ -706,9 +721,9 @@ class Broker:
         return lsn
 
     def copy_dedup(self, before: int, most: int) -> bool:
-        """Write up to `most` dedup slices again whose records may be before the lsn `before`.
+        """Rewrite up to `most` dedup slices whose records may lie before the lsn `before`.
 
-        Returns whether there are more.
+        Returns whether more such slices are left.
         """
         dedup = self.state.dedup
         slices = list(islice(dedup.before(before), most + 1))
@@ -721,7 +736,7 @@ class Broker:
     def counts(self) -> dict[str, int]:
         """Count queues, consumers, messages and so on, for the metrics.
 
-        Chunks of payloads are no messages, and their queues are not counted.
+        Chunks of payloads don't count as messages, and their queues don't count as queues.
         """
         state = self.state
         queues = state.queues.values()
@@ -737,7 +752,7 @@ class Broker:
             "messages_unacked": sum(queue.unacked for queue in queues),
             "messages_delayed": sum(queue.delayed for queue in queues),
             "messages_onex": sum(queue.foreign_messages for queue in queues),
-            # Sealed messages in queues whose consumers all take only foreign ones.
+            # Count the sealed messages in queues whose consumers all take only foreign messages.
             "messages_nobody_takes": sum(
                 queue.messages - queue.foreign_messages
                 for queue in queues

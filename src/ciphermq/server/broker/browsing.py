@@ -12,7 +12,10 @@ from ciphermq.server.broker.queues import Queue, QueueEntry, QueuePage
 
 
 def entries_from(queue: Queue, pager: Pager | None, pos: int, most: int) -> list[QueueEntry]:
-    """Return up to `most` entries from `pos` on. Those of pages are copies."""
+    """Return up to `most` entries from `pos` on.
+
+    Entries that are in pages are returned as copies.
+    """
     in_memory = queue.oldest_in_memory(most, pos)
     if pager is None:
         return in_memory

@@ -1,12 +1,13 @@
 """Checkpoints: the broker's state after a certain record, so that a start replays only the rest.
 
 The state is collected in small steps while the broker keeps running. It must still be the state of
-a single moment, since the records after it are replayed. So this is copy-on-write: before a batch
-changes, the broker passes it to the `Collector`, which saves it unless it has done so already.
-Pages need no such care, because they never change on the disk.
+a single moment, since the records after that moment are replayed on top of it. So this is
+copy-on-write: before a batch changes, the broker passes it to the `Collector`, which saves it
+unless it has done so already. Pages need no such care, because they never change on the disk.
 
-Most batches that are in memory are plain, and become pages for the checkpoint only. The others are
-saved as the copies that compaction would write, and restored as if these were replayed.
+Most batches in memory are plain (see `pages`), and are saved in pages that only the checkpoint
+uses. Each other batch is saved as the COPY record that compaction would write, and is restored by
+replaying that record.
 """
 
 from __future__ import annotations
@@ -28,29 +29,29 @@ from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
 
 _STEP: Final = 512
-"""Batches that are collected at once, in about a millisecond."""
+"""The number of batches that one step collects, which takes about a millisecond."""
 
 
 class SavedBatch(msgspec.Struct, frozen=True, array_like=True):
-    """A batch that is in no page."""
+    """A batch that a checkpoint saves individually, because it is in no page."""
 
     copy: bytes
-    """Its `CopyRecord`."""
+    """The batch's encoded `CopyRecord`."""
     size: int
     place: bytes
     """`StoredBatch.place`, little-endian."""
     crashes: list[bytes]
-    """A `CrashRecord` each."""
+    """The batch's encoded `CrashRecord` objects."""
 
 
 class SavedState(msgspec.Struct, frozen=True, array_like=True):
-    """The state after the record `lsn`."""
+    """The broker's state as it was after the record `lsn`."""
 
     lsn: int
     topology: bytes
-    """A `TopologyRecord`."""
+    """An encoded `TopologyRecord`."""
     pages: list[tuple[int, list[PageSummary]]]
-    """By the queue's id."""
+    """Each queue's id, with the summaries of its pages."""
     batches: list[bytes]
     """The batches that are in no page, see `unpack_batches`."""
     ended: list[tuple[str, int]]
@@ -70,21 +71,26 @@ def unpack_batches(saved: SavedState) -> list[SavedBatch]:
 
 
 class Collector:
-    """Collects the state as it is now. Every batch is passed to `keep` before it changes."""
+    """Collects the broker's state as it was when the collector was created.
+
+    The broker must pass every batch to `keep` before it changes that batch.
+    """
 
     def __init__(self, state: BrokerState, topology: Topology, pager: Pager, lsn: int) -> None:
-        """`lsn`: the last record that was appended."""
+        """Begin to collect the state after `lsn`, the last record that was appended."""
         self.lsn = lsn
         self.failed = False
-        """Whether the state can't be collected, because of a change before all of it was on disk.
-        That is rare, and the next checkpoint succeeds."""
+        """Whether this checkpoint must be abandoned, because a batch changed before its record was
+        on disk. That is rare, and the next checkpoint succeeds.
+        """
         self._state = state
         self._pager = pager
         self._settled = False
         self._topology = topology.snapshot()[1]
         self._pages = pager.summaries()
         self._ended = state.payloads.ended()
-        # Compaction may write a slice again meanwhile, and a crash may undo that.
+        # Save each slice's lsn now. Compaction may rewrite a slice while we collect, and a crash
+        # could lose that newer record.
         self._slices = [(slice_, slice_.lsn) for slice_ in state.dedup.closed()]
         self._left = dict(state.batches)
         self._rows: dict[Queue, list[PageRow]] = {}
@@ -101,7 +107,7 @@ class Collector:
         if not self._settled and (
             batch.seq > self._state.durable or batch.seq in self._pager.copying
         ):
-            self.failed = True  # where its bytes will be is not known yet
+            self.failed = True  # the batch's place in the journal is not known yet
         self._collect(batch)
 
     def _collect(self, batch: StoredBatch) -> None:
@@ -121,7 +127,7 @@ class Collector:
     def steps(self) -> Iterator[None]:
         """Collect everything, a millisecond's work at a time.
 
-        Begin when all records up to `lsn` are on the disk.
+        Call this only once all records up to `lsn` are on the disk.
         """
         self._settled = True
         while self._left:
@@ -143,7 +149,7 @@ class Collector:
             self._batches = []
 
     def _make_pages(self, queue: Queue, rows: list[PageRow]) -> Iterator[None]:
-        """Store rows as pages that only the checkpoint has."""
+        """Store rows in new pages that belong to the checkpoint only, not to the live queue."""
         left = {row[0]: row for row in rows}
         pages = self._pages.setdefault(queue, [])
         for run in list(between(sorted(left), pages, self._pager.most)):
@@ -152,7 +158,8 @@ class Collector:
             self._pager.store.free(page.ref)
             yield
         pages.sort(key=itemgetter(0))
-        # The other batches lie within the range of a page.
+        # The remaining batches lie within the range of an existing page. Pages must not overlap, so
+        # these batches are saved individually.
         self._batches += [(seq, _copy_of_row(queue, row)) for seq, row in left.items()]
 
     def saved(self) -> SavedState:
@@ -187,9 +194,9 @@ def _copy_of_row(queue: Queue, row: PageRow) -> SavedBatch:
 def restore(
     saved: SavedState, batches: list[SavedBatch], state: BrokerState, recovery: Recovery
 ) -> None:
-    """Begin a replay with a saved state and its `batches`; the records after `saved.lsn` follow.
+    """Restore a saved state and its `batches`, before the records after `saved.lsn` are replayed.
 
-    Restore the slices of `saved.seen` first.
+    The caller must restore the dedup slices of `saved.seen` first.
     """
     pager = state.pager
     if pager is None:

@@ -1,10 +1,10 @@
 """Moves messages to dead-letter queues and back.
 
 A dead letter goes to the queue's dead-letter exchange, with the dead-letter key or else its own
-routing key. If there is no such exchange, or none of its queues has capacity and may take it, it
-goes to ``dead.<queue>``. The exchange is used only once for a message: one that is a dead letter
-already goes to ``dead.<queue>`` of the queue it is in, and from there nowhere. So messages can't
-circulate, however exchanges are bound.
+routing key. If there is no such exchange, or none of its queues has capacity and may take the
+message, the message goes to ``dead.<queue>``. The exchange is used only once for a message. A
+message that is already a dead letter goes to the ``dead.<queue>`` of its current queue, and never
+further. So messages can't circulate, however exchanges are bound.
 
 A message leaves ``dead.<queue>`` by an ack, a purge or a redrive. Rejecting it there only delays
 it, as a nack does, because no later queue would keep it for inspection.
@@ -30,13 +30,17 @@ from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
 
 MAX_DEAD_REASON: Final = 64
-"""Characters of a dead letter's reason, which is an error's code."""
+"""Maximum characters of a dead letter's reason, which is an error code."""
 
 MAX_DEAD_REASONS: Final = 32
-"""Reasons that are counted apart: more than a broker has itself, and few enough for a chart."""
+"""Maximum dead-letter reasons that get a counter of their own. This is more than the broker itself
+uses, and few enough for a chart.
+"""
 
 MAX_DEAD_DETAIL: Final = 512
-"""Characters of its detail, which stays in memory as long as the dead letter is there."""
+"""Maximum characters of a dead letter's detail, which stays in memory as long as the dead letter
+exists.
+"""
 
 
 DAMAGED = "payload-damaged"
@@ -45,19 +49,22 @@ OTHER = "other"
 """The counter for all reasons beyond `MAX_DEAD_REASONS`."""
 
 DeadLetterGuard = Callable[[QueueSpec, QueueSpec], bool]
-"""Whether the dead letters of the first queue may go into the second."""
+"""A function that says whether the first queue's dead letters may go into the second queue."""
 RedriveCheck = Callable[[QueueSpec], None]
-"""Raises `AccessRefused` for a queue into which a redrive may not move messages."""
+"""A function that raises `AccessRefused` if a redrive may not move messages into a queue."""
 
 
 def dead_letter_bit(entry: QueueEntry, broker_id: int) -> Bitmap:
-    """Return the bit of the entry's dead letter with this batch id plus index; 0: it has none."""
+    """Return the bit of the entry's dead letter with this `broker_id`, or 0 if there is none.
+
+    A broker id is the batch's id plus the message's index in the batch.
+    """
     index = broker_id - entry.batch.id
     return entry.live & 1 << index if 0 <= index < entry.batch.count and entry.dead else 0
 
 
 def no_dead_letter(queue: str, broker_id: int) -> NotFound:
-    """Return the error for a dead letter that doesn't wait in a queue."""
+    """Return the error for a dead letter that is missing from `queue`, or is unacked."""
     return NotFound(
         f"no dead letter with the broker id {message_id(broker_id.to_bytes(16, 'big'), 0)} waits "
         f"in {queue!r}, or a receiver holds it"
@@ -79,7 +86,7 @@ class DeadLetters:
     def dead_letter(
         self, entry: QueueEntry, bits: Bitmap, reason: str, detail: str, now: int
     ) -> None:
-        """Move messages, which are not unacked, to the dead letters, in one record."""
+        """Move messages to the dead letters with one record. None of them may be unacked."""
         queue = entry.queue
         targets = self._targets(entry, bits)
         info = DeadInfo(
@@ -101,7 +108,10 @@ class DeadLetters:
         self.move(entry, bits, targets, lsn, info)
 
     def _count(self, reason: str, messages: int) -> None:
-        """Consumers may give any reason, so the number of counters is limited."""
+        """Count dead letters by reason.
+
+        Consumers may give any reason, so the counters are limited.
+        """
         known = reason in self.by_reason or len(self.by_reason) < MAX_DEAD_REASONS
         self.by_reason[reason if known else OTHER] += messages
 
@@ -127,7 +137,8 @@ class DeadLetters:
             except NotFound:
                 found = ()
             for target in found[: self._state.bounds.max_targets]:
-                # A restart would take a dead letter in a payload's queue for one of its chunks.
+                # Skip a payload's queue, because after a restart a dead letter there would be
+                # mistaken for a chunk. Also skip queues that the guard forbids.
                 if parse_queue(target.spec.name) is not None or not self.guard(spec, target.spec):
                     continue
                 try:
@@ -139,7 +150,9 @@ class DeadLetters:
             return targets
         dead = self._topology.dead_queue(queue)
         if dead.spec.owner != spec.owner:
-            self.guard(spec, dead.spec)  # it reports this; the messages have no other place
+            # Call the guard only so that it reports the other owner. The messages have no other
+            # place to go.
+            self.guard(spec, dead.spec)
         return [dead]
 
     def _check_capacity(self, target: Queue, batch: StoredBatch, bits: Bitmap) -> None:
@@ -154,7 +167,10 @@ class DeadLetters:
             self.dead_letter(entry, bits, "expired", "", now)
 
     def set_aside(self, entry: QueueEntry, bits: Bitmap, detail: str, now: int) -> None:
-        """Set aside messages, which are not unacked, whose bytes can't be read from the disk."""
+        """Set aside messages whose bytes can't be read from the disk.
+
+        None of them may be unacked.
+        """
         if entry.queue.is_dead:
             entry.held |= bits
             entry.queue.park(entry, bits)
@@ -188,14 +204,15 @@ class DeadLetters:
     def redrive(
         self, name: str, most: int | None, check: RedriveCheck | None = None
     ) -> RunningRedrive:
-        """Return a redrive of up to `most` dead letters to their original queues; None: all."""
+        """Begin to move `most` dead letters, or all if None, back to their original queues."""
         queue = self._state.queue(name)
         entries = [
             entry
             for entry in queue.ready_entries()
             if entry.dead is not None and entry.pos <= self._state.durable
         ]
-        entries.sort(key=lambda entry: entry.pos)  # also those that somebody has looked at
+        # Sort, because entries that were delivered and requeued are listed out of order.
+        entries.sort(key=lambda entry: entry.pos)
         if not entries and not queue.is_dead:
             raise BadRequest(
                 f"queue {queue.spec.name!r} holds no dead letters; "
@@ -206,7 +223,10 @@ class DeadLetters:
     def redrive_entry(
         self, entry: QueueEntry, bits: Bitmap, now: int, check: RedriveCheck | None
     ) -> int:
-        """Move messages of the entry, which are not unacked, back; return how many were moved."""
+        """Move dead letters back to their original queue; return how many were moved.
+
+        None of the messages `bits` may be unacked.
+        """
         state, batch, info = self._state, entry.batch, entry.dead
         if not bits or info is None:
             return 0

@@ -11,15 +11,16 @@ A slice stores its batches in rows of equal size, and an index leads to them::
             other bits, the row, and the number of the slice
     row     id, fingerprint, client
 
-A checkpoint stores the slices, and they leave memory then. What stays is the index, with some ten
-bytes for each batch. It distinguishes nearly all new ids from known ones, so rows are read again
-only for a duplicate, and for one new id in 2,000.
+A checkpoint writes the slices to the disk, and they then leave memory. Only the index stays, with
+about ten bytes for each batch. The index alone recognises nearly all new ids as new, so rows are
+read back only for a duplicate, and for one new id in 2,000.
 
-An expired slice leaves its entries in the index. They lead nowhere, and the next entry of the same
-bucket removes them. Clients choose the ids, so the hash is Python's own for bytes, which has a
-random key in each process: nobody can fill a single bucket, or have rows read for each new id.
+An expired slice leaves its entries in the index. These stale entries are removed when the next
+entry is added to the same bucket. Clients choose the ids, so the hash is Python's own for bytes,
+which has a random key in each process: nobody can fill a single bucket, or have rows read for each
+new id.
 
-`python -m bench tables` measures this beside hash tables in mapped files, SQLite and LMDB.
+`python -m bench tables` compares this design with hash tables in mapped files, SQLite and LMDB.
 """
 
 from __future__ import annotations
@@ -35,28 +36,30 @@ from ciphermq.server.broker.records import DedupRecord
 
 _SLICE_ENTRIES: Final = 1024
 _SLICES: Final = 16
-"""The minimum number of slices when the memory is full: an overflow drops the oldest slice."""
+"""The minimum number of slices when the table is full. An overflow drops the oldest slice, so it
+forgets only this fraction of the batches.
+"""
 _SLICE_MS: Final = 2000
 _HALF: Final = 16
 """The size in bytes of an id, and of a fingerprint."""
 _WHOLE: Final = 2 * _HALF
 _ROW: Final = _WHOLE + 2
 _NOBODY: Final = b"\xff\xff"
-"""The client of a row that was forgotten."""
+"""The client number that marks a row as forgotten."""
 _MAX_ROWS: Final = 0xFFFF
 """How many rows an index entry can address, and so how many clients a row can name."""
 
 _INDEX: Final = Struct(">HHI")
-"""An index entry: bits of the hash, row, number of the slice."""
+"""An index entry: 16 bits of the id's hash (the tag), the row, and the number of the slice."""
 _ENTRY: Final = _INDEX.size
 _TAG: Final = Struct(">H")
 _TAG_SHIFT: Final = 40
-"""The position of those bits in the hash, above all bits that choose a bucket."""
+"""The position of the tag in the hash, above all the bits that choose a bucket."""
 _NUMBER: Final = 0xFFFFFFFF
 _SHORT: Final = 8 * _ENTRY
-"""A bucket up to this size isn't searched for entries that lead nowhere."""
+"""A bucket of up to this many bytes isn't searched for stale entries."""
 _IN_A_BUCKET: Final = 32
-"""Entries in a bucket when the memory is full."""
+"""The approximate number of entries in a bucket when the table is full."""
 
 Ref = tuple[int, int, int, int]
 
@@ -65,7 +68,7 @@ class SliceStore(Protocol):
     """The store for complete slices, which also stores the pages."""
 
     def write(self, data: bytes) -> Ref:
-        """Store a slice. Never fails: what the disk doesn't take stays in memory."""
+        """Store a slice. This never fails: if the disk can't take the data, it stays in memory."""
 
     def read(self, ref: Ref) -> bytes:
         """Return a stored slice, or raise `Unavailable`, after which the broker has to stop."""
@@ -82,18 +85,18 @@ class Slice:
     def __init__(self, number: int, lsn: int, now: int) -> None:
         self.number = number
         self.lsn = lsn
-        """The lsn of the first record that holds any of them."""
+        """The lsn of the first journal record that contains any of the slice's batches."""
         self.oldest_ms = now
         self.newest_ms = now
         self.clients: dict[str, bytes] = {}
-        """The end of each client's rows: a number from 0."""
+        """Each client's two-byte number, counted from 0, with which its rows end."""
         self.rows = bytearray()
         self.count = 0
         """How many batches the slice contains, without forgotten ones."""
         self.ref: Ref | None = None
-        """Where the slice is stored; `clients` and `rows` are empty then.
+        """Where the slice is stored, or None if it is only in memory.
 
-        None: it is in memory only.
+        Once the slice is stored, `clients` and `rows` are empty.
         """
 
 
@@ -113,18 +116,19 @@ class Dedup:
         self.store: SliceStore | None = None
         """Without a store, all slices stay in memory."""
         self._last_read: tuple[Ref | None, list[str], bytes] = (None, [], b"")
-        """The slice read last. A client that resends its unconfirmed batches needs it many
-        times."""
+        """The stored slice that was read last. It is cached, because a client that resends its
+        unconfirmed batches needs the same slice many times.
+        """
         self.overflow = 0
-        """Batches forgotten too early, because there were too many."""
+        """How many batches were forgotten before the window ended, because the table was full."""
         self.entries = 0
         self._offset_ms = 0
         """The time of day less the steady time, see `set_offset`."""
 
     def set_offset(self, offset_ms: int) -> None:
-        """Follow a jump of the time of day, without a change to any slice's age.
+        """Follow a jump of the time of day, so that each slice keeps its age.
 
-        Callers give steady times. Slices have times of day, since they outlive the process.
+        Callers pass steady times. Slices store times of day, because they outlive the process.
         """
         jump_ms, self._offset_ms = offset_ms - self._offset_ms, offset_ms
         for slice_ in self._slices:
@@ -157,7 +161,7 @@ class Dedup:
         return None
 
     def _has(self, slice_: Slice, at: int, client: str, key: bytes) -> bool:
-        """Whether the row at `at` is that of this batch."""
+        """Whether the row at byte offset `at` belongs to this client and batch id."""
         clients, rows = self._contents(slice_)
         if not rows.startswith(key, at):
             return False
@@ -167,10 +171,10 @@ class Dedup:
         return number != _NOBODY and clients[int.from_bytes(number, "big")] == client
 
     def _contents(self, slice_: Slice) -> tuple[dict[str, bytes] | list[str], bytes | bytearray]:
-        """Return the clients and the rows of a slice, wherever they are.
+        """Return the clients and the rows of a slice, from memory or from the store.
 
         A stored slice keeps its clients in a list, in the order of their numbers: with a thousand
-        clients, a dict would take longer than all else.
+        clients, building a dict would take longer than the rest of the lookup.
         """
         if slice_.ref is None or self.store is None:
             return slice_.clients, slice_.rows
@@ -218,7 +222,7 @@ class Dedup:
         self._add_to_index(key, row, slice_.number)
 
     def _add_to_index(self, key: bytes, row: int, number: int) -> None:
-        """Add an index entry, and remove the oldest ones of its bucket that lead nowhere."""
+        """Add an index entry, and remove the stale entries at the front of its bucket."""
         mixed = hash(key)
         spot = mixed & self._mask
         bucket = self._index[spot]
@@ -227,8 +231,11 @@ class Dedup:
         self._index[spot] = bucket + _INDEX.pack(mixed >> _TAG_SHIFT & _MAX_ROWS, row, number)
 
     def _remove_from_index(self, key: bytes, row: int, number: int) -> None:
-        """Remove an index entry. A sender resends what a full disk refuses, and each attempt would
-        otherwise lengthen the search."""
+        """Remove an index entry.
+
+        A sender resends a batch that a full disk has refused. If the entries stayed, each attempt
+        would lengthen the search.
+        """
         mixed = hash(key)
         spot = mixed & self._mask
         bucket = self._index[spot]
@@ -285,7 +292,7 @@ class Dedup:
     # --- in the journal -----------------------------------------------------------------------
 
     def before(self, lsn: int) -> Iterator[Slice]:
-        """Return the slices with batches whose records may be before `lsn`, and close them."""
+        """Return the slices whose records may lie before `lsn`. No batch is added to them later."""
         self._closed = True
         return (slice_ for slice_ in list(self._slices) if slice_.lsn < lsn and slice_.count)
 
@@ -309,8 +316,8 @@ class Dedup:
         for client, packed in record.seen.items():
             for at in range(0, len(packed), _WHOLE):
                 key = packed[at : at + _HALF]
-                # The batch's own record may still be there too, if a crash interrupted the
-                # compaction.
+                # Skip a batch that is known already. Its own record is still in the journal if a
+                # crash interrupted the compaction.
                 if self._locate(client, key) is None:
                     if len(slice_.rows) == _MAX_ROWS * _ROW:
                         slice_ = self._begin(lsn, record.newest_ms)
@@ -319,7 +326,8 @@ class Dedup:
 
     def recovered(self, now: int) -> None:
         """Sort the slices by time after a replay, and forget those older than the window."""
-        for slice_ in self._slices:  # one from a clock that was ahead would hold up all later ones
+        # A slice from a clock that was ahead would delay the expiry of all later slices.
+        for slice_ in self._slices:
             slice_.newest_ms = min(slice_.newest_ms, now + self._offset_ms)
         self._slices = deque(sorted(self._slices, key=lambda slice_: slice_.newest_ms))
         self._closed = True
@@ -329,14 +337,14 @@ class Dedup:
     # --- in checkpoints -----------------------------------------------------------------------
 
     def closed(self) -> list[Slice]:
-        """Return all slices; none of them gets another batch."""
+        """Return all non-empty slices. Later batches go into a new slice."""
         self._closed = True
         return [slice_ for slice_ in self._slices if slice_.count]
 
     def store_slice(self, slice_: Slice) -> Ref | None:
-        """Store a slice that gets no other batch, unless it is stored; return where it is.
+        """Store a closed slice, unless it is stored already, and return where it is.
 
-        None: it is not remembered any more.
+        Returns None if the slice has expired, or if there is no store.
         """
         if self.store is None or self._numbered.get(slice_.number) is not slice_:
             return None
@@ -366,7 +374,7 @@ class Dedup:
 
 
 class SavedSlice(msgspec.Struct, frozen=True, array_like=True):
-    """What a checkpoint says of a slice. The members are those of `Slice`."""
+    """A checkpoint's description of a slice. The fields mean the same as in `Slice`."""
 
     lsn: int
     oldest_ms: int

@@ -21,17 +21,20 @@ from ciphermq.server.broker.timers import TimerWheel
 LATE_DELIVERIES: Final = 4096  # limit
 """Maximum timed-out deliveries remembered for a connection.
 
-They can still be acknowledged, as long as no other consumer got them.
+Their messages can still be acknowledged, as long as no other consumer has received them.
 """
 
 CANDIDATE_ISOLATION: Final = 10.0  # limit
-"""How long a consumer gets no other delivery beside a poison-message candidate. Most crashes come
-at once, and long work must not keep the consumer from other messages."""
+"""Seconds for which a consumer that has a poison-message candidate gets no other delivery. Most
+crashes happen at once, and a long-running handler must not keep the consumer from other messages.
+"""
 
 
 _TIMEOUT_QUANTUM_MS: Final = 50
 _TAGS_A_MS: Final = 20
-"""The number of low bits for tags within a millisecond: a million of them."""
+"""The number of low bits in a tag below the start time, which allows a million tags for each
+millisecond.
+"""
 
 
 class ConnectionDeliveries:
@@ -50,7 +53,9 @@ class ConnectionDeliveries:
         self.late: dict[int, tuple[QueueEntry, Bitmap]] = {}
         """Deliveries that timed out recently, by tag."""
         self.stalled_on: dict[int, tuple[int, Bitmap]] = {}
-        """By consumer: the position and the bit of the message at which it last fell silent."""
+        """For each consumer, the entry's position and the bit of the message at which the consumer
+        last stalled.
+        """
 
 
 class Deliveries:
@@ -135,9 +140,9 @@ class Deliveries:
         untimed: bool = False,
         candidates: bool = False,
     ) -> Unacked:
-        """Create a delivery of messages that their queue holds back already.
+        """Create a delivery of messages that the caller has already taken from their queue.
 
-        `untimed`: without an ack timeout.
+        With `untimed`, the delivery has no ack timeout.
         """
         self._last_tag += 1
         tag = self._last_tag
@@ -186,7 +191,10 @@ class Deliveries:
         return held
 
     def touch(self, held: Unacked, now: int, *, settles: bool) -> None:
-        """Restart the ack timeout: the consumer is alive, and may have settled something."""
+        """Restart the ack timeout, because the consumer has shown that it is alive.
+
+        `settles` says whether the consumer has also settled any messages.
+        """
         if held.deadline_ms:
             held.deadline_ms = now + held.timeout_ms
         consumer = held.consumer
@@ -258,8 +266,10 @@ class Deliveries:
             del connection.late[next(iter(connection.late))]
 
     def forget_late(self, owner: object, tag: int, bits: Bitmap | None) -> None:
-        """Note a nack that came after the timeout, so that no later ack of "all that is left"
-        removes these messages."""
+        """Note a nack that arrived after the timeout.
+
+        A later ack of "all remaining messages" must not remove the nacked ones.
+        """
         connection = self._connections.get(id(owner))
         if connection is not None and (found := connection.late.get(tag)) is not None:
             connection.late[tag] = (found[0], 0 if bits is None else found[1] & ~bits)
@@ -276,8 +286,8 @@ class Deliveries:
     def blame_timeout(self, held: Unacked) -> bool:
         """Note that a delivery has timed out; return whether its consumer was working on it.
 
-        A consumer that has settled nothing since an earlier timeout is still at that message, and
-        has not seen the others that it was sent meanwhile.
+        If a consumer has settled nothing since an earlier timeout, it is still stuck at that
+        earlier message, and has not seen the messages that it was sent since.
         """
         if held.waits:
             return False
@@ -316,7 +326,7 @@ class Deliveries:
                 self._wake(consumer.queue)
 
     def end_isolations(self, now: int, most: int) -> None:
-        """End the isolation of candidates that were unacked for `CANDIDATE_ISOLATION`."""
+        """End the isolation of candidates that have been unacked for `CANDIDATE_ISOLATION`."""
         for held in self.isolations.due(now, most):
             self._isolate(held, self._connection(held.owner), -1)
 

@@ -1,4 +1,4 @@
-"""Exchanges: to which queues a routing key is routed.
+"""Exchanges, which decide the queues that a routing key leads to.
 
 A *direct* exchange uses the bindings with exactly that key, a *fanout* exchange uses all of its
 bindings. The bindings of a *topic* exchange are patterns of words separated by dots, as in AMQP

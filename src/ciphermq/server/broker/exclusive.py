@@ -1,7 +1,8 @@
-"""Decides whether a queue takes a consumer, if that consumer or a present one is exclusive.
+"""Decides whether a queue accepts a new consumer when exclusive consumers are involved.
 
 An exclusive consumer has its queue to itself until it has ended *and* its last delivery is settled
-or back in the queue. A successor that began earlier would get newer messages before those.
+or back in the queue. If a successor began earlier, it would get newer messages before the unacked
+older ones.
 
 The broker keeps no list of standbys: it refuses them, and they ask again.
 """
@@ -17,7 +18,7 @@ from ciphermq.server.broker.queues import Consumer, Queue
 def admit(queue: Queue, *, exclusive: bool, superseded: Collection[Consumer] = ()) -> None:
     """Let a consumer or a fetch begin, or raise `Unavailable`.
 
-    `superseded`: the consumers that it replaces, which don't count.
+    `superseded` are the consumers that the new one replaces, so they don't count as rivals.
     """
     if not (exclusive or queue.exclusive):
         return

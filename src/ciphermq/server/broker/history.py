@@ -1,4 +1,4 @@
-"""What the broker counts for single messages of an entry: attempts, deliveries and crashes."""
+"""The counts that the broker keeps for each message of an entry: attempts, deliveries, crashes."""
 
 from __future__ import annotations
 
@@ -11,29 +11,32 @@ from ciphermq.protocol.topology import DeadInfo
 
 CRASHES_BEFORE_ISOLATION: Final = 3  # limit
 """Consumer crashes after which a message is a poison-message candidate, and is delivered in
-isolation. Restarts and bad networks look like crashes, too."""
+isolation. The limit is above one, because restarts and bad networks look like crashes too.
+"""
 
 
 class DeliveryHistory(msgspec.Struct, gc=False, eq=False, weakref=False):
-    """Delivery counts and dead-letter state of an entry. Entries that need neither have none."""
+    """An entry's delivery counts, delay and dead-letter state. Most entries need no history."""
 
     placed_ms: int = 0
-    """When it came into this queue; 0: when its batch was published."""
+    """When the entry came into its queue, or 0 if that was when its batch was published."""
     dead: DeadInfo | None = None
     attempts: Levels = msgspec.field(default_factory=dict)
-    """How often a delivery of its messages failed."""
+    """How often a delivery of each message has failed."""
     deliveries: Levels = msgspec.field(default_factory=dict)
-    """How often its messages were delivered and requeued, whether or not an attempt counted."""
+    """How often each message was delivered and requeued, whether or not an attempt counted."""
     crashes: Levels | None = None
-    """How often a consumer crashed or timed out while it had its messages unacked."""
+    """How often a consumer crashed or timed out while it had each message unacked."""
     due_ms: int = 0
-    """When its messages may first be delivered; 0: they may be already."""
+    """When the entry's messages may first be delivered, or 0 if they are due already."""
     was_due_ms: int = 0
-    """When its delay ended; 0: it had none. This is not stored."""
+    """When the entry's delay ended, or 0 if it had none. This is not stored in the journal."""
     backs_off: bool = False
-    """Whether `due_ms` ends the back-off of a batch that a cluster has published again."""
+    """Whether `due_ms` is the end of a retry's back-off, not of a delay that the sender chose. A
+    cluster retries a batch by publishing it again.
+    """
 
     @property
     def levels(self) -> tuple[Levels, ...]:
-        """All that is counted for single messages."""
+        """The per-message counts of attempts, deliveries and crashes."""
         return self.attempts, self.deliveries, self.crashes or {}

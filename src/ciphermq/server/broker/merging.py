@@ -1,9 +1,10 @@
 """Rejoins the messages of a batch after they have left their queue one by one.
 
-Each rejection makes an entry of its own among the dead letters, and a redrive one in the queue. A
-delivery carries the whole sealed batch, as does a message in RabbitMQ, however few of its messages
-are meant. So the entries of a batch in one queue become one before they are delivered. Dead letters
-keep their own reasons, as the `parts` of its `DeadInfo`.
+Each rejection creates a separate entry in the dead-letter queue, and each redrive creates one in
+the original queue. But a delivery always carries the whole sealed batch, as does a message in
+RabbitMQ, even if it is for only one of the batch's messages. So a batch's entries in one queue are
+merged before they are delivered. Dead letters keep their own reasons, as the `parts` of the merged
+entry's `DeadInfo`.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ from ciphermq.server.broker.state import BrokerState
 _SAME_TIME_MS: Final = 60_000
 """Dead letters with the same reason and detail within this interval share the first one's time."""
 _SAME_EXPIRY_MS: Final = 1000
-"""By how much a message may expire earlier because it has joined another's entry."""
+"""The most by which merging may bring a message's expiry forward."""
 _MAX_REASON_BYTES: Final = 32 * 1024
 """Maximum size of one entry's reasons, as JSON. In RabbitMQ they are in a header, which must fit a
 frame (128 KiB by default)."""
 _PART_BYTES: Final = 32
-"""About what a part takes beside its texts."""
+"""The approximate size of a `DeadPart`, without its reason and detail."""
 
 
 def merge_siblings(state: BrokerState, entry: QueueEntry) -> None:
     """Let an entry take over the messages of its batch's other entries in the same queue.
 
-    This applies only to entries that were never delivered from that queue: the others have a
-    history of their own.
+    This applies only to entries that were never delivered from that queue: other entries have
+    delivery counts of their own.
     """
     dead = entry.dead
     if not _is_untouched(entry) or (dead is not None and dead.parts):
@@ -70,7 +71,7 @@ def _is_untouched(entry: QueueEntry) -> bool:
 
 
 class ReasonMerger:
-    """Collects why messages of one batch and source queue are dead letters."""
+    """Merges the dead-letter reasons of messages that share a batch and a source queue."""
 
     def __init__(self, first: DeadInfo, bits: Bitmap) -> None:
         self._messages: dict[DeadInfo, Bitmap] = {}
@@ -79,7 +80,7 @@ class ReasonMerger:
         self.add(first, bits)
 
     def add(self, dead: DeadInfo, bits: Bitmap) -> bool:
-        """Add messages if their reasons fit; return whether they do."""
+        """Add messages if their reasons fit within `_MAX_REASON_BYTES`; return whether they do."""
         parts = [(self._known(each), those) for each, those in split_reasons(dead, bits)]
         size = sum(
             len(msgspec.json.encode((each.reason, each.detail))) + _PART_BYTES
@@ -109,7 +110,7 @@ class ReasonMerger:
 
 
 def split_reasons(dead: DeadInfo, bits: Bitmap) -> list[tuple[DeadInfo, Bitmap]]:
-    """Return each reason that some of these messages have, without `parts`, and the messages."""
+    """Group the messages `bits` by their reason. The returned reasons have no `parts`."""
     if not dead.parts:
         return [(dead, bits)]
     found = []
@@ -121,7 +122,7 @@ def split_reasons(dead: DeadInfo, bits: Bitmap) -> list[tuple[DeadInfo, Bitmap]]
 
 
 def first_reason(dead: DeadInfo, bits: Bitmap) -> tuple[DeadInfo, Bitmap]:
-    """Return the reason of the first of these messages, and all of them that have it."""
+    """Return the reason of the first message in `bits`, and all of `bits` with that reason."""
     first = (bits & -bits).bit_length() - 1
     for part in dead.parts:
         if first in part.messages:

@@ -1,4 +1,4 @@
-"""The seam at which an extension adds a kind of message besides sealed batches.
+"""The interface through which an extension adds a kind of message besides sealed batches.
 
 The broker calls such messages *foreign*. It stores, routes and dead-letters each like a batch of
 one, and distinguishes it from a sealed batch by its id: a UUID of version 8 instead of 7. A
@@ -17,7 +17,9 @@ from ciphermq.server.broker.queues import FOREIGN_VERSION, VERSION_SHIFT, Stored
 
 _KEY: Final = f"uuid{FOREIGN_VERSION}"
 _EXTENSION: Final = "v1"
-"""The extension whose messages have such ids. A journal doesn't name it, so the core must."""
+"""The extension that handles foreign messages. A journal doesn't record this name, so the core
+needs it to tell the user what to install.
+"""
 
 
 class MessageIndex(Protocol):
@@ -34,21 +36,21 @@ class MessageIndex(Protocol):
 
 
 class MessageKind(msgspec.Struct, frozen=True, kw_only=True):
-    """A foreign kind of message, and how to serve the consumers that take nothing else."""
+    """A foreign kind of message, and the rules for consumers that take only this kind."""
 
     protocol: str
     """The protocol of these consumers, as it is shown to operators."""
     has_ack_timeout: bool
     """Whether the queue's ack timeout applies to these consumers."""
     redelivery_takes_credit: bool
-    """Whether a redelivery uses up their credit, as a first delivery does."""
+    """Whether a redelivery uses up these consumers' credit, as a first delivery does."""
     acks_linger: bool
     """Whether the journal may defer an ack of such a message, to sync it with the next record."""
     new_index: Callable[[], MessageIndex]
 
 
 MESSAGE_KINDS: Final = Seam[MessageKind]("message_kinds")
-"""The foreign kind, under the version of its ids."""
+"""The registered foreign kind, keyed by the UUID version of its ids."""
 
 
 def is_foreign(batch_id: bytes) -> bool:

@@ -1,6 +1,6 @@
 """Packs a batch's publish time, size and place in the journal into one integer.
 
-One integer takes 48 bytes of memory, and three take 112. Pages store it as it is::
+One integer takes 48 bytes of memory, and three take 112. Pages store the packed integer unchanged::
 
     place | size (32 bits) | publish time in ms (48 bits)
 """
@@ -12,11 +12,11 @@ from typing import Final
 SIZE_SHIFT: Final = 48
 _SIZE_BITS: Final = 32
 TIME: Final = (1 << SIZE_SHIFT) - 1
-"""The bits of `StoredBatch.packed` with the publish time."""
+"""The mask for the publish time in `StoredBatch.packed`."""
 SIZE: Final = (1 << _SIZE_BITS) - 1
 PLACE_SHIFT: Final = SIZE_SHIFT + _SIZE_BITS
 PLACED: Final = 1 << PLACE_SHIFT
-"""The lowest `StoredBatch.packed` with a place."""
+"""A `StoredBatch.packed` of at least this value has its place in the journal set."""
 
 
 def pack(published_ms: int, size: int, place: int = 0) -> int:

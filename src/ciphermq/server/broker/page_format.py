@@ -17,7 +17,7 @@ PageRow = tuple[int, int, int, int, int, str, str]
 
 
 class PageSummary(NamedTuple):
-    """What a checkpoint says of a page. The members are those of `QueuePage`."""
+    """A checkpoint's description of a page. The fields mean the same as in `QueuePage`."""
 
     first: int
     last: int
@@ -36,19 +36,19 @@ _PACKED: Final = 24
 
 
 class _Columns(msgspec.Struct, frozen=True, array_like=True):
-    """A page: a value for each row in each column, little-endian."""
+    """A page as it is stored: each column has one little-endian value for each batch."""
 
     seqs: bytes
     ids: bytes
     packed: bytes
     counts: bytes
-    """Empty if all batches have one message."""
+    """Each batch's number of messages. Empty if all batches have one message."""
     expiries: bytes
-    """Empty if none has an expiry of its own."""
+    """Each batch's own expiry time. Empty if no batch has one."""
     names: list[tuple[str, str]]
     """The different pairs of sender and routing key."""
     named: bytes
-    """The index of each row's pair; empty if there is only one."""
+    """Each batch's index into `names`. Empty if `names` has only one pair."""
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -56,7 +56,7 @@ _decode: Final = msgspec.msgpack.Decoder(_Columns).decode
 
 
 def pack_rows(rows: Sequence[PageRow]) -> bytes:
-    """Encode the rows of a page: less than a microsecond each."""
+    """Encode the rows of a page, which takes less than a microsecond for each row."""
     seqs, ids, packed, counts, expiries, senders, keys = zip(*rows, strict=True)
     size = len(rows)
     pairs = list(zip(senders, keys, strict=True))
@@ -75,7 +75,7 @@ def pack_rows(rows: Sequence[PageRow]) -> bytes:
 
 
 def unpack_rows(data: bytes) -> list[PageRow]:
-    """Decode what `pack_rows` made. The engine has checked that nothing has changed it."""
+    """Decode the result of `pack_rows`. The engine has already checked the data's integrity."""
     columns = _decode(data)
     size = len(columns.seqs) // 8
     ids, packed, number = columns.ids, columns.packed, int.from_bytes

@@ -2,15 +2,15 @@
 
 A waiting batch takes some 500 bytes of memory, so ten million batches of one message would take 5
 GB. But only the oldest are needed soon. So when a queue is long, a run of its newest batches leaves
-memory as a *page*: their metadata in columns, some 60 bytes each, which the engine stores. What
-stays is a `QueuePage`, with the sums that counting, purging and compaction need. When everything
-before a page has been delivered, the whole page is read back.
+memory as a *page*: their metadata in columns, some 60 bytes each, which the engine stores. Only a
+`QueuePage` stays in memory, with the sums that counting, purging and compaction need. When
+everything before a page has been delivered, the whole page is read back.
 
-Only *plain* entries go into pages, see `QueuePage`: nothing refers to them but their queue and the
-table of batches, and everything about them follows from the batch. All others stay in memory.
+Only *plain* entries go into pages, see `QueuePage`: only their queue and the table of batches refer
+to them, and they can be rebuilt from the batch alone. All other entries stay in memory.
 
-An expiry, or a record during a replay, may take a single batch out of a page: the batch is in
-memory then, and the page notes that this row is gone. A page is never changed on the disk.
+An expiry, or a record during a replay, may take a single batch out of a page: the batch then
+returns to memory, and the page marks its row as gone. A page is never changed on the disk.
 Compaction, which moves the bytes of many batches, reads the page and writes a new one.
 """
 
@@ -32,8 +32,9 @@ from ciphermq.server.broker.queues import FULL, Queue, QueueEntry, QueuePage, St
 from ciphermq.server.broker.timers import TimerWheel
 
 RESIDENT_BATCHES: Final = 16_384  # limit
-"""Waiting batches at the head of a queue that stay in memory, 9 MB. What waits behind them goes to
-the disk, in pages."""
+"""The number of waiting batches at the head of a queue that stay in memory, where they take 9 MB.
+The batches behind them go to the disk, in pages.
+"""
 
 PAGE_BATCHES: Final = 1024  # limit
 """Batches in a page. Writing or reading one takes 2 ms of the event loop's time."""
@@ -41,11 +42,13 @@ PAGE_BATCHES: Final = 1024  # limit
 
 _EXPIRY_QUANTUM_MS: Final = 250
 _READ_PAGES: Final = 16
-"""How many pages are remembered after one of their rows was taken out: the next is often near."""
+"""How many pages stay cached after a row was taken out of them, because the next row that is needed
+is often in the same page.
+"""
 
 
 class PagingOptions(msgspec.Struct, frozen=True):
-    """When batches go into pages."""
+    """How many batches of a queue stay in memory, and how many go into one page."""
 
     resident: int = RESIDENT_BATCHES
     page: int = PAGE_BATCHES
@@ -55,7 +58,7 @@ class PageStore(Protocol):
     """What the pager needs from its engine."""
 
     def write(self, data: bytes) -> PageRef:
-        """Store a page. Never fails: what the disk doesn't take stays in memory."""
+        """Store a page. This never fails: if the disk can't take the data, it stays in memory."""
 
     def read(self, ref: PageRef) -> bytes:
         """Return a stored page, or raise `Unavailable`, after which the broker has to stop."""
@@ -64,7 +67,7 @@ class PageStore(Protocol):
         """Note that a page is not needed any more, except by checkpoints."""
 
     def is_sparse(self, ref: PageRef) -> bool:
-        """Whether a page should be written again, because it alone takes much of the disk."""
+        """Whether a page should be rewritten, because it keeps a mostly unused file on the disk."""
 
     def segment_of(self, place: int) -> int:
         """Return the segment of the journal that contains the bytes at `place`."""
@@ -95,7 +98,9 @@ class Pager:
         self.batches = 0
         """How many batches are in pages."""
         self.copying: set[int] = set()
-        """The seqs of batches that are being copied: their place changes, so they stay."""
+        """The seqs of the batches that compaction is copying. Their place in the journal is about
+        to change, so they stay in memory.
+        """
         self.observer: ChangeObserver | None = None
         self.expiries: TimerWheel[QueuePage] = TimerWheel(
             _EXPIRY_QUANTUM_MS, lambda page: page.expires_ms != 0
@@ -108,13 +113,15 @@ class Pager:
         self.most = options.page
         """How many batches a page has at most."""
         self.least_filed = 4 * options.page
-        """How many entries come into a queue during a replay before `file` is called again."""
+        """During a replay, the minimum number of entries that a queue gains between two calls of
+        `file`.
+        """
         self.most_replayed = self.front + self.least_filed
         """The number of entries in memory at which `file` is first called."""
         self._queues: dict[Queue, None] = {}
         """Queues that may have pages."""
         self._read: deque[QueuePage] = deque()
-        """Pages with `rows`."""
+        """The pages whose `rows` are cached, oldest first."""
 
     def adopt(self, queue: Queue) -> None:
         """Allow pages in a new queue.
@@ -130,9 +137,9 @@ class Pager:
     # --- from memory --------------------------------------------------------------------------
 
     def page_out(self, queue: Queue, durable: int) -> None:
-        """Move the oldest of a queue's `newest` entries into pages, while there are enough.
+        """Move the oldest of a queue's `newest` entries into pages, as long as they fill pages.
 
-        `durable`: only entries up to this lsn are on the disk.
+        Only entries up to the lsn `durable` are moved, because later ones are not on the disk yet.
         """
         ready, most = queue.sealed, self.most
         if not ready.divided:
@@ -155,7 +162,7 @@ class Pager:
             self._move(queue, plain)
 
     def file(self, queue: Queue, entries: dict[int, QueueEntry]) -> None:
-        """Move entries into pages during a replay, by `pos`; the oldest stay in memory."""
+        """Move some `entries`, keyed by `pos`, into pages during a replay. The oldest stay."""
         if not queue.sealed.pageable:
             return
         later = sorted(entries)[self.front :]
@@ -168,7 +175,7 @@ class Pager:
         return not entry.held and entry.batch.seq not in self.copying and self.is_whole(entry)
 
     def is_whole(self, entry: QueueEntry) -> bool:
-        """Whether an entry, apart from being unacked, can be rebuilt from its batch alone."""
+        """Whether an entry can be rebuilt from its batch alone, ignoring whether it is unacked."""
         batch = entry.batch
         return (
             entry.history is None
@@ -190,7 +197,8 @@ class Pager:
                 self.observer.keep(batch)
             rows.append(row_of(batch))
             del self._batches[batch.seq]
-            # Batch and entry refer to each other, and are not for the garbage collector to find.
+            # Break the reference cycle between batch and entry, because the garbage collector
+            # doesn't track them.
             batch.entries = None
         page = self.page_of(queue, rows)
         if page.expires_ms:
@@ -208,7 +216,7 @@ class Pager:
         self.batches += page.batches
 
     def page_of(self, queue: Queue, rows: Sequence[PageRow]) -> QueuePage:
-        """Store rows, which are in order; return their page, which is in no queue yet."""
+        """Store sorted rows as a page, and return the page without adding it to its queue."""
         page = QueuePage(queue, rows[0][0], rows[-1][0])
         segment_of, ttl_ms = self.store.segment_of, queue.spec.ttl_ms
         places: dict[int, tuple[int, int]] = {}
@@ -230,9 +238,9 @@ class Pager:
     # --- back to memory -----------------------------------------------------------------------
 
     def read(self, page: QueuePage) -> list[QueueEntry]:
-        """Bring all batches of a page back into memory; it is not stored any more then.
+        """Bring all batches of a page back into memory, and free the stored page.
 
-        Raises `Unavailable` if the disk has lost it.
+        Raises `Unavailable` if the page can't be read from the disk.
         """
         rows = page.rows or unpack_rows(self.store.read(page.ref))
         if page.gone:
@@ -263,9 +271,9 @@ class Pager:
         page.rows = None
 
     def drop(self, queue: Queue) -> None:
-        """Remove all pages of a queue and what is in them, without reading it.
+        """Remove all pages of a queue with their batches, without reading them.
 
-        The caller removes what is in memory.
+        The caller must remove the entries that are in memory.
         """
         for page in queue.sealed.clear_pages():
             if page.entries is not None:
@@ -282,7 +290,7 @@ class Pager:
     def take(self, queue: Queue, pos: int) -> QueueEntry | None:
         """Take the entry at `pos` out of its page; None if no page of the queue contains it.
 
-        The entry is in the table of batches then, but not in the ready queue.
+        The entry's batch is added to the table of batches, but the entry is not made ready.
         """
         page = _page_at(queue, pos)
         if page is None:
@@ -296,7 +304,7 @@ class Pager:
     def read_at(self, queue: Queue, pos: int) -> list[QueueEntry]:
         """Bring the page whose range includes `pos` back into memory, if there is one.
 
-        Its entries are not in the ready queue then.
+        The page's entries are returned, but not added to the ready queue.
         """
         page = _page_at(queue, pos)
         if page is None:
@@ -306,7 +314,7 @@ class Pager:
         return entries
 
     def copies(self, page: QueuePage) -> list[QueueEntry]:
-        """Return entries that describe a page's batches, which stay in the page."""
+        """Return temporary entries that describe a page's batches. The batches stay in the page."""
         entries = []
         for at, row in enumerate(self._rows(page)):
             seq, batch_id, packed, count, expires_ms, sender, key = row
@@ -316,7 +324,7 @@ class Pager:
         return entries
 
     def sealing_span(self, page: QueuePage) -> tuple[int, int] | None:
-        """Return a page's earliest and latest sealing time; None if it is not stored any more."""
+        """Return a page's earliest and latest sealing time, or None if the page has been freed."""
         if not page.batches:
             return None
         if page.sealing_span is None:
@@ -360,13 +368,11 @@ class Pager:
         return self._revive(page.queue, (rows[row],))[0]
 
     def expired(self, until_ms: int, most: int) -> list[QueueEntry]:
-        """Take up to `most` entries that have expired by then out of the next page that contains
-        any.
-        """
+        """Take up to `most` entries that expire by `until_ms` out of the next page that is due."""
         found: list[QueueEntry] = []
         for page in self.expiries.due(until_ms, 1):
             rows, ttl_ms, next_ms = self._rows(page), page.queue.spec.ttl_ms, 0
-            page.expires_ms = 0  # its timer is used up
+            page.expires_ms = 0  # the page's timer has fired
             for row, (_, _, packed, _, own_ms, _, _) in enumerate(rows):
                 at_ms = 0 if page.gone >> row & 1 else _expiry(ttl_ms, packed, own_ms)
                 if 0 < at_ms <= until_ms and len(found) < most:
@@ -382,7 +388,8 @@ class Pager:
     def follow_ttl(self, queue: Queue) -> None:
         """Set the timers of a queue's pages for its new time to live, without reading them.
 
-        A timer may be early: `expired` looks at each row, and sets the next one.
+        A timer may fire early. That is harmless, because `expired` checks each row and sets the
+        next timer.
         """
         ttl_ms = queue.spec.ttl_ms
         if not ttl_ms:
@@ -397,9 +404,7 @@ class Pager:
     # --- compaction ---------------------------------------------------------------------------
 
     def in_segment(self, segment: int) -> tuple[int, QueuePage | None]:
-        """Return how many paged batches have their bytes in a segment, and one page with such
-        batches.
-        """
+        """Return the number of paged batches stored in `segment`, and one page that has some."""
         found, some = 0, None
         for queue in self._queues:
             for page in queue.sealed.pages:
@@ -429,7 +434,7 @@ class Pager:
     # --- checkpoints --------------------------------------------------------------------------
 
     def gather(self, most: int) -> None:
-        """Rewrite up to `most` pages that keep whole files from being deleted."""
+        """Rewrite up to `most` sparse pages, so that the files they are in can be deleted."""
         store = self.store
         sparse = [
             page
@@ -443,7 +448,7 @@ class Pager:
             store.free(before)
 
     def summaries(self) -> dict[Queue, list[PageSummary]]:
-        """Return what a checkpoint says of all pages; the batches of opened ones are in memory."""
+        """Return the summaries of all stored pages for a checkpoint. Opened pages are left out."""
         return {
             queue: [summary_of(page) for page in queue.sealed.pages if page.entries is None]
             for queue in self._queues
@@ -473,14 +478,14 @@ def _page_at(queue: Queue, pos: int) -> QueuePage | None:
 
 
 def _put_back(entries: list[QueueEntry]) -> None:
-    """Keep entries in memory that lie between those of a page."""
+    """Return entries to the ready queue that lie within a page's range but stay in memory."""
     for entry in entries:
         if entry.ready:
             entry.queue.sealed.put_back(entry)
 
 
 def summary_of(page: QueuePage) -> PageSummary:
-    """Return what a checkpoint says of a page."""
+    """Return a page's summary for a checkpoint, and cache it until the page changes."""
     if page.summary is None:
         gone = page.gone.to_bytes((page.gone.bit_length() + 7) // 8, "little")
         page.summary = PageSummary(
@@ -537,12 +542,12 @@ def _seq(row: PageRow) -> int:
 
 
 def _earlier(one_ms: int, other_ms: int) -> int:
-    """Return the earlier of two times; 0: none."""
+    """Return the earlier of two times, where 0 means that a time is not set."""
     return min(one_ms, other_ms) if one_ms and other_ms else one_ms or other_ms
 
 
 def _expiry(ttl_ms: int, packed: int, own_ms: int) -> int:
-    """Return when a plain entry expires, as `QueueEntry.expires_ms` does; 0: never."""
+    """Return when a plain entry expires, as `QueueEntry.expires_ms` does, or 0 for never."""
     return _earlier((packed & TIME) + ttl_ms if ttl_ms else 0, own_ms)
 
 

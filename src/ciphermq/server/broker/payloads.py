@@ -2,15 +2,15 @@
 
 The chunks of a payload are batches in a queue of their own, which nobody consumes. When all of them
 are stored, the sender publishes a *manifest*, a small message that stands for the payload. The
-broker treats the manifest like any other. A consumer that has it unacked may read the chunks, by
-number, and they stay where they are.
+broker treats the manifest like any other message. A consumer that has the manifest unacked may read
+the chunks by number, which doesn't remove them.
 
-The ids of the batches show what belongs together, see `ciphermq.protocol.payload`. So the journal
-needs no record for it, and a replay derives it again.
+The batch ids show which chunks and manifest belong together, see `ciphermq.protocol.payload`. So
+the journal needs no record of that relation, and a replay derives it again.
 
 A payload's queue is deleted in two cases: no queue holds the manifest any more, or the sender has
 sent neither a chunk nor the manifest for a long time. Both happen in `sweep`. A queue may have a
-million chunks, so these are removed some at a time, after the queue.
+million chunks, so its chunks are removed in small steps after the queue is deleted.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from ciphermq.server.broker.queues import Queue, StoredBatch
 from ciphermq.server.broker.times import Times
 
 _SEALING: int = 16
-"""Sealing may add a sixteenth to a payload: with many receivers, each chunk has a key for each."""
+"""Sealing may add up to a sixteenth to a payload's size, because each chunk carries a key for each
+receiver.
+"""
 
 
 def most_sealed(most_bytes: int) -> int:
@@ -52,12 +54,12 @@ def too_large(most_bytes: int) -> ResourceLimit:
 
 
 def no_payload() -> NotFound:
-    """Return the answer to a reader whose message has no payload here."""
+    """Return the error for a reader whose message has no payload at this broker."""
     return NotFound("the broker has no payload for this message: it was deleted, or never sent")
 
 
 def no_such_chunk(have: int, number: int) -> NotFound:
-    """Return the answer to a reader that asks for a chunk beyond the last."""
+    """Return the error for a reader that asks for a chunk beyond the last."""
     return NotFound(f"the payload has {have} chunks here, and none of number {number}")
 
 
@@ -72,7 +74,7 @@ class UnfinishedPayload(NamedTuple):
 
 
 class _Payload:
-    """One payload."""
+    """A large payload: its queue, its chunks and its manifests."""
 
     __slots__ = (
         "chunks",
@@ -90,15 +92,16 @@ class _Payload:
         self.id = payload_id
         self.queue = queue
         self.chunks: list[StoredBatch] = []
-        """Chunk 1 first."""
+        """The chunks in order, beginning with chunk 1."""
         self.size = 0
         self.manifest_seq = 0
-        """The seq of its manifest; 0: there is none."""
+        """The seq of the payload's manifest, or 0 if there is none yet."""
         self.messages: set[int] = set()
-        """The seqs of its manifests that are in a queue. A move from another engine brings one for
-        each queue."""
+        """The seqs of the payload's manifests that are still in a queue. There can be several,
+        because a move from another engine stores a separate manifest for each queue.
+        """
         self.touched_ms = 0
-        """When the last chunk came; 0: not known yet."""
+        """When the last chunk arrived, or 0 if the idle timeout has not started yet."""
 
     @property
     def name(self) -> tuple[str, int]:
@@ -109,15 +112,17 @@ class Payloads:
     """All payloads of which the broker has chunks."""
 
     def __init__(self, most_bytes: int, idle_ms: int) -> None:
-        """`most_bytes`: the largest payload. `idle_ms`: after this time without another chunk, a
-        payload without a manifest is deleted."""
+        """Create the table for payloads of up to `most_bytes`.
+
+        A payload without a manifest is deleted after `idle_ms` without another chunk.
+        """
         self._most_bytes = most_bytes
         self._idle_ms = idle_ms
         self._found: dict[tuple[str, int], _Payload] = {}
         self.found: Mapping[tuple[str, int], object] = self._found
         """A read-only view of all payloads. While it is empty, no batch is a part of a payload."""
         self._new: list[_Payload] = []
-        """Payloads whose idle timeout the next `due` starts."""
+        """New payloads, whose idle timeout starts at the next call of `due`."""
         self._open: dict[tuple[str, int], _Payload] = {}
         """Payloads without a manifest, the longest idle first."""
         self._ended: dict[tuple[str, int], _Payload] = {}
@@ -125,11 +130,13 @@ class Payloads:
         self._held: Counter[tuple[str, int]] = Counter()
         """Payloads that are retained although they may have ended, see `hold`."""
         self._leaving: list[list[StoredBatch]] = []
-        """The chunks of deleted queues."""
+        """The chunks of deleted queues, which still have to be removed."""
         self.left: Sequence[object] = self._leaving
-        """A read-only view of those chunks. While it isn't empty, `leaving` returns some."""
+        """A read-only view of the chunks that still have to be removed, see `leaving`."""
         self.abandoned = 0
-        """How many were deleted since the start because they were not finished."""
+        """How many payloads were deleted since the start because their senders didn't finish
+        them.
+        """
 
     def __len__(self) -> int:
         return len(self._found)
@@ -157,20 +164,20 @@ class Payloads:
     # --- queues -------------------------------------------------------------------------------
 
     def add_queue(self, queue: Queue) -> None:
-        """Note a new queue, if it is one for chunks."""
+        """Start to track a new queue if its name is that of a payload's queue."""
         if (name := naming.parse_queue(queue.spec.name)) is not None:
             self._found[name] = payload = _Payload(*name, queue)
             self._new.append(payload)
 
     def remove_queue(self, queue: Queue) -> bool:
-        """Note that a queue is deleted; return whether `leaving` will return its batches."""
+        """Note that a queue is deleted; return whether `leaving` will hand out its chunks later."""
         name = naming.parse_queue(queue.spec.name)
         payload = None if name is None else self._found.pop(name, None)
         if payload is None:
             return False
         self._open.pop(payload.name, None)
         self._ended.pop(payload.name, None)
-        if payload.chunks:  # during a replay there are none
+        if payload.chunks:  # the list of chunks is empty during a replay
             self._leaving.append(payload.chunks)
         return bool(payload.chunks)
 
@@ -190,8 +197,10 @@ class Payloads:
     def stored_before(
         self, client: str, batch_id: int, routing_key: str, size: int
     ) -> StoredBatch | int | None:
-        """Return what the broker has already instead of this batch: that chunk, or the seq of the
-        payload's manifest. None: the batch is new, or no part of a payload.
+        """Check whether this batch is a chunk or manifest that the broker already has.
+
+        Returns the stored chunk, or the seq of the stored manifest. Returns None if the batch is
+        new, or is not part of a payload.
 
         A sender that was killed may seal and send a chunk again although it had arrived. Raises
         `BadRequest` for a chunk that is out of order, and `ResourceLimit` when the payload becomes
@@ -245,7 +254,7 @@ class Payloads:
         if payload is None:
             return
         at = naming.number_of(payload.id, batch.id) - 1
-        # Later ones are taken back, too.
+        # The chunks after this one are undone too.
         payload.size -= sum(each.size for each in payload.chunks[at:])
         del payload.chunks[at:]
 
@@ -267,7 +276,7 @@ class Payloads:
         """Undo one `hold`."""
         if (name := naming.parse_queue(queue)) is not None:
             self._held[name] -= 1
-            self._held += Counter()  # drops what is 0
+            self._held += Counter()  # adding an empty Counter removes the zero counts
 
     def payload_size(self, client: str, batch_id: int) -> int:
         """Return the sealed size of the payload whose manifest has this id, or 0."""
@@ -301,7 +310,7 @@ class Payloads:
         return list(self._ended)
 
     def end(self, names: Iterable[tuple[str, int]]) -> None:
-        """Restore what `ended` returned."""
+        """Mark the payloads that `ended` returned for a checkpoint as ended again."""
         self._ended.update((name, self._found[name]) for name in names if name in self._found)
 
     def recovered(self, batches: Iterable[StoredBatch]) -> None:
@@ -331,7 +340,7 @@ class Payloads:
         self._open = {payload.name: payload for payload in left if payload.touched_ms}
 
     def next_deadline(self, times: Times) -> int | None:
-        """Return when `due` or `leaving` next has something; None if nothing is planned."""
+        """Return when `due` or `leaving` next has work, or None if nothing is scheduled."""
         if self._new or self._leaving or any(name not in self._held for name in self._ended):
             return 0
         oldest = next(iter(self._open.values()), None)
@@ -340,8 +349,11 @@ class Payloads:
         return oldest.touched_ms + self._idle_ms - times.of_retention(0)
 
     def due(self, now: int, most: int, times: Times) -> tuple[list[Queue], list[UnfinishedPayload]]:
-        """Return the queues to delete now, and the unfinished payloads among them: up to `most`
-        that have ended, and as many that were idle for too long."""
+        """Return the queues to delete now, and the unfinished payloads among them.
+
+        The result has up to `most` payloads that have ended, and up to `most` that were idle for
+        too long.
+        """
         now = times.of_retention(now)
         for payload in self._new:
             if not payload.touched_ms and self._found.get(payload.name) is payload:

@@ -4,7 +4,7 @@ These types share a module because each refers to the others: a queue to its ent
 consumers, an entry to its batch and its queue, a delivery to its entry and its consumer.
 
 Sealed batches and foreign messages (see `message_kinds`) have a `ReadyQueue` each, since some
-consumers take only foreign ones. All other consumers get the older of both heads next.
+consumers take only foreign ones. All other consumers get whichever of the two heads is older.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ from ciphermq.server.broker.ready import ReadyQueue
 from ciphermq.server.broker.rotation import ConsumerRotation
 
 UNTIL_DUE: Final = -1
-"""Stands in `Queue.parked` for the entry's `due_ms`, which is a time of day."""
+"""A special key in `Queue.parked`: the messages are parked until the entry's `due_ms`, which is a
+time of day and not a steady time.
+"""
 
 
 class Queue:
@@ -39,7 +41,9 @@ class Queue:
         self.id = queue_id
         self.spec = spec
         self.is_dead = spec.name.startswith(DEAD_PREFIX)
-        """Whether it is a ``dead.<queue>``: no message in it expires or is dead-lettered again."""
+        """Whether this is a ``dead.<queue>``, in which no message expires or is dead-lettered
+        again.
+        """
         self.messages = 0
         """All live messages: ready, parked, unacked or not yet durable."""
         self.foreign_messages = 0
@@ -47,37 +51,44 @@ class Queue:
         self.unacked = 0
         """Messages that were delivered and not settled."""
         self.batches = 0
-        """A batch counts once, however many entries it has here."""
+        """The number of batches in the queue. A batch counts once, however many entries it has
+        here.
+        """
         self.bytes = 0
-        """The size of its sealed batches, including the payloads of manifests."""
+        """The size of the queue's sealed batches, including the payloads of manifests."""
         self.siblings: dict[int, int] = {}
-        """The number of extra entries of batches whose messages came one by one, by seq."""
+        """For each batch (by seq) that has several entries in this queue, the number of entries
+        beyond the first. This happens when its messages arrive one by one.
+        """
         self._payload_bytes: dict[int, int] = {}
         """The sizes of the manifests' payloads, by the entry's `pos`."""
         self.received = self.delivered = self.acked = 0
-        """Messages received, delivered and acknowledged since the start. They never decrease, so a
-        message is received when it is durable."""
+        """Messages received, delivered and acknowledged since the start. These counters must never
+        decrease, so a message counts as received only once it is durable.
+        """
         self.switches = 0
         """See `QueueInfo.switches`."""
         self.consumed_ms = 0
         """See `QueueInfo.consumed_ms`."""
         self.last_consumer = 0
-        """The number of the consumer that has had the last delivery; 0: none."""
+        """The number of the consumer that got the last delivery, or 0 if there is none."""
         self.consumers: ConsumerRotation[Consumer] = ConsumerRotation()
         self.exclusive = False
-        """Whether its consumer and its unacked deliveries, if it has any, are exclusive."""
+        """Whether the queue's consumer and unacked deliveries, if it has any, are exclusive."""
         self.held: dict[int, Unacked] = {}
         """The unacked deliveries, by tag."""
         self.parked: dict[QueueEntry, dict[int, Bitmap]] = {}
-        """Messages that are not delivered before a steady time in ms, or `UNTIL_DUE`; 0: never,
-        since they are damaged."""
+        """Messages that are held back, by entry and by the steady time in ms when they become
+        ready. The time can also be `UNTIL_DUE`, or 0 for damaged messages, which never become
+        ready.
+        """
         self.parked_messages = 0
         self.retried: dict[QueueEntry, None] = {}
-        """The parked entries that wait for another delivery, and not for their first."""
+        """The parked entries that wait for a redelivery, as opposed to a delayed first delivery."""
         self.delayed = 0
         """How many of the parked messages were sent with a delay and are not due yet."""
         self.sealed: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
-        """The sealed batches that are ready. Only they can be in pages."""
+        """The sealed batches that are ready. Foreign messages never go into pages."""
         self._foreign: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
 
     @property
@@ -110,8 +121,10 @@ class Queue:
     def check_capacity(self, messages: int, size: int) -> None:
         """Raise `QueueFull` if a batch of `messages` and `size` bytes does not fit.
 
-        An empty queue takes any one: a sender fills batches without knowing the queue's limits, and
-        one that is larger than the whole queue would be refused for ever."""
+        An empty queue accepts a batch of any size. A sender fills batches without knowing the
+        queue's limits, so a batch that is larger than the whole queue would otherwise be refused
+        for ever.
+        """
         if not self.batches:
             return
         spec = self.spec
@@ -121,11 +134,12 @@ class Queue:
                 f"{spec.max_messages} messages and the batch has {messages}; receive some or "
                 "raise its max_messages"
             )
-        if size and self.bytes + size > spec.max_bytes:  # spares each batch a call
+        # Compare here first, to save a function call for each batch.
+        if size and self.bytes + size > spec.max_bytes:
             self.check_bytes(self.bytes, size)
 
     def check_bytes(self, held: int, size: int) -> None:
-        """Raise `QueueFull` if `size` bytes don't fit beside those that the queue holds."""
+        """Raise `QueueFull` if `size` more bytes don't fit beside the `held` bytes in the queue."""
         spec = self.spec
         if held + size > spec.max_bytes:
             raise QueueFull(
@@ -163,7 +177,7 @@ class Queue:
         self.bytes += entry.batch.size
 
     def holds(self, batch: StoredBatch, besides: QueueEntry | None = None) -> bool:
-        """Whether any messages of a batch are here."""
+        """Whether this queue has any messages of `batch`, ignoring the entry `besides`."""
         if batch.seq in self.siblings:
             return True
         return any(each.queue is self and each is not besides for each in batch.all_entries())
@@ -175,7 +189,7 @@ class Queue:
         self.bytes += sign * page.size
 
     def count_payload(self, entry: QueueEntry, size: int) -> None:
-        """Count the payload of a manifest's entry too, until the entry is empty."""
+        """Add a manifest's payload to the queue's size, until the manifest's entry is empty."""
         self._payload_bytes[entry.pos] = size
         self.bytes += size
 
@@ -203,7 +217,7 @@ class Queue:
         return True
 
     def make_ready(self, entry: QueueEntry) -> None:
-        """Make all messages of a new entry ready, which is counted already."""
+        """Make all messages of a new entry ready. The caller has already called `count_in`."""
         entry.held = 0
         self._ready_queue(entry).insert(entry)
 
@@ -224,7 +238,8 @@ class Queue:
     def park(self, entry: QueueEntry, bits: Bitmap, until_ms: int = 0) -> bool:
         """Hold back these messages, which are not unacked, until `unpark`.
 
-        Returns whether they are the entry's first that are parked until `until_ms`.
+        Returns whether these are the entry's first messages parked until `until_ms`, so that the
+        caller needs a new timer.
         """
         parked = self.parked.setdefault(entry, {})
         first = until_ms not in parked
@@ -237,9 +252,9 @@ class Queue:
         return first
 
     def unpark(self, entry: QueueEntry, bits: Bitmap) -> list[int]:
-        """End the parking of those of `bits` that are parked.
+        """Stop holding back the messages in `bits` that are parked.
 
-        Returns the times until which no messages of the entry are parked any more.
+        Returns the parking times that no message of the entry waits for any more.
         """
         parked = self.parked.get(entry, {})
         over = []
@@ -281,13 +296,16 @@ class Queue:
         return first if first is not None and first.pos <= durable else None
 
     def take(self, entry: QueueEntry, bits: Bitmap) -> None:
-        """Hold back ready messages of a `head`, which leaves the ready queue when none is left."""
+        """Mark ready messages of the entry that `head` returned as held.
+
+        The entry leaves the ready queue when it has no ready message left.
+        """
         if bits == entry.ready:
             self._ready_queue(entry).take(entry)
         entry.held |= bits
 
     def ready_entries(self) -> Iterator[QueueEntry]:
-        """Iterate over entries with ready messages: oldest first, then the redelivered ones."""
+        """Iterate over entries with ready messages: new ones in order, then those put back."""
         seen = set()
         fresh = heapq.merge(self.sealed.fresh, self._foreign.fresh, key=lambda entry: entry.pos)
         for entry in chain(fresh, self.sealed.returned, self._foreign.returned):
@@ -343,7 +361,8 @@ class Queue:
 class QueuePage:
     """Waiting batches of a queue that are on the disk, see `ciphermq.server.broker.pages`.
 
-    All are *plain*: sealed, whole, never delivered, in no other queue. So `pos` is the seq of each.
+    All of the batches are *plain*: sealed, whole, never delivered, and in no other queue. So each
+    entry's `pos` equals its batch's seq.
     """
 
     __slots__ = (
@@ -367,7 +386,7 @@ class QueuePage:
     def __init__(self, queue: Queue, first: int, last: int) -> None:
         self.queue = queue
         self.first = first
-        """The `pos` of its first batch. The pages of a queue don't overlap."""
+        """The `pos` of the page's first batch. The pages of a queue don't overlap."""
         self.last = last
         self.batches = self.messages = self.size = 0
         """What is left in the page; `size` counts the bytes of the sealed batches."""
@@ -387,9 +406,11 @@ class QueuePage:
         self.rows: list[PageRow] | None = None
         """The page's content, cached for a while after one of its batches was taken out."""
         self.entries: list[QueueEntry] | None = None
-        """The entries while they are in memory, and the page only keeps their place."""
+        """The page's entries while it is opened for compaction, or else None. An opened page only
+        marks their place in the queue.
+        """
         self.summary: PageSummary | None = None
-        """What the last checkpoint saved of it; None if it has changed since."""
+        """The page's summary from the last checkpoint, or None if the page has changed since."""
 
 
 class Unacked(msgspec.Struct, eq=False, weakref=False):
@@ -401,26 +422,26 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
     """The messages not settled yet."""
     owner: object
     consumer: Consumer | None
-    """None for a fetch."""
+    """The consumer that has the delivery, or None if it was fetched."""
     redeliveries: int
     redelivered: bool
     deadline_ms: int
-    """When the delivery times out; 0: never."""
+    """When the delivery times out, or 0 if it never does."""
     filed_ms: int
     """When the timer that checks the deadline is due; never later than the deadline."""
     candidates: bool = False
-    """Whether its messages are poison-message candidates."""
+    """Whether the delivery's messages are poison-message candidates."""
     isolated: bool = False
-    """Whether it is isolated: its consumer gets no other delivery for now."""
+    """Whether the delivery is isolated, so that its consumer gets no other delivery for now."""
 
     @property
     def timeout_ms(self) -> int:
-        """Its ack timeout; 0: none."""
+        """The delivery's ack timeout, or 0 if it has none."""
         return (self.consumer or self.entry.queue.spec).ack_timeout_ms
 
     @property
     def waits(self) -> bool:
-        """Whether its consumer has probably not begun with it.
+        """Whether the consumer has probably not started on this delivery yet.
 
         A consumer works in order, so a delivery behind an older unsettled one is still waiting.
         """
@@ -440,7 +461,7 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
 
 
 FULL: Final = tuple(bitmap.full(count) for count in range(limits.MAX_BATCH_MESSAGES + 1))
-"""`bitmap.full` by count: one shared integer for each."""
+"""`bitmap.full` for each message count, so that all entries share these integers."""
 
 VERSION_SHIFT: Final = 76
 """The position of the version in a UUID (RFC 9562 section 4.2)."""
@@ -452,7 +473,7 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
     """What the broker remembers of a batch while any queue holds any of its messages."""
 
     seq: int
-    """The lsn of the record that published it."""
+    """The batch's sequence number: the lsn of the record that published it."""
     id: int
     """The batch id as a number, which takes fewer bytes."""
     sender: str
@@ -460,7 +481,7 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
     count: int
     expires_ms: int
     packed: int
-    """Its place, size and publish time, packed by `pack`."""
+    """The batch's place in the journal, size and publish time, packed by `pack`."""
     entries: QueueEntry | list[QueueEntry] | None = None
 
     @property
@@ -470,12 +491,12 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     @property
     def foreign(self) -> bool:
-        """Whether it is no sealed batch, but a message of an extension's kind."""
+        """Whether this is a message of an extension's kind, and not a sealed batch."""
         return self.id >> VERSION_SHIFT & 0xF == FOREIGN_VERSION
 
     @property
     def published_ms(self) -> int:
-        """When the broker received it."""
+        """When the broker received the batch."""
         return self.packed & TIME
 
     @property
@@ -485,7 +506,7 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     @property
     def place(self) -> int:
-        """Where the engine stores the sealed bytes, in the engine's own format. 0: not set yet."""
+        """Where the sealed bytes are stored, in the engine's own format, or 0 if not set yet."""
         return self.packed >> PLACE_SHIFT
 
     @place.setter
@@ -524,7 +545,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
     batch: StoredBatch
     queue: Queue
     pos: int
-    """Its place in the queue's order: the lsn of the record that put it there."""
+    """The entry's place in the queue's order: the lsn of the record that put it there."""
     live: Bitmap
     """The messages that are still in the queue."""
     held: Bitmap = 0
@@ -538,7 +559,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     @property
     def placed_ms(self) -> int:
-        """When it came into its queue."""
+        """When the entry came into its queue."""
         history = self.history
         return history.placed_ms if history and history.placed_ms else self.batch.published_ms
 
@@ -549,7 +570,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     @property
     def waiting_ms(self) -> int:
-        """Since when it has waited for a consumer. The delay that its sender chose is no wait."""
+        """Since when the entry has waited for a consumer, not counting a delay by its sender."""
         history = self.history
         if history is None or history.backs_off:
             return self.placed_ms
@@ -557,17 +578,17 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     @property
     def due_ms(self) -> int:
-        """When its messages may first be delivered; 0: they may be already."""
+        """When the entry's messages may first be delivered, or 0 if they are due already."""
         return self.history.due_ms if self.history else 0
 
     @property
     def dead(self) -> DeadInfo | None:
-        """Why it is a dead letter, if it is one."""
+        """Why the entry is a dead letter, or None if it isn't one."""
         return self.history.dead if self.history else None
 
     @property
     def expires_ms(self) -> int:
-        """When its messages expire; 0: never.
+        """When the entry's messages expire, or 0 if they never do.
 
         A dead letter ignores the publisher's expiry, and only the queue's TTL counts. Otherwise an
         expired message would expire again in every queue it is moved to. In ``dead.<queue>``
@@ -637,7 +658,10 @@ class ConsumerSink(Protocol):
 
     @property
     def writable(self) -> bool:
-        """Whether it takes more now. When it does again, the engine calls `Broker.resume`."""
+        """Whether the sink can take a delivery now.
+
+        When it becomes writable again, the engine calls `Broker.resume`.
+        """
 
 
 class Consumer:
@@ -684,35 +708,45 @@ class Consumer:
         """Identifies a receiver: the same on all of its connections. Empty if unknown."""
         self.sink = sink
         self.foreign = foreign
-        """Whether it takes only foreign messages."""
+        """Whether the consumer takes only foreign messages."""
         self.untimed = False
-        """Whether its deliveries have no ack timeout."""
+        """Whether the consumer's deliveries have no ack timeout."""
         self.free_redeliveries = False
-        """Whether redeliveries cost it no credit."""
+        """Whether redeliveries cost the consumer no credit."""
         self.ack_timeout_ms = queue.spec.ack_timeout_ms
-        """The queue's longest ack timeout since the consumer began; 0: none. Its client knows
-        only the first, and extends its deliveries too seldom for a shorter one."""
+        """The longest ack timeout that the queue has had since the consumer began, or 0 for none.
+        The client only knows the timeout from its start, so it would extend its deliveries too
+        rarely for a shorter one.
+        """
         self.credit = 0
         self.most_credit = 0
-        """The highest credit that it ever had, which shows how many messages it wants at once."""
+        """The highest credit that the consumer ever had, which shows how many messages it wants at
+        once.
+        """
         self.shares = False
-        """Whether it leaves part of a batch to later consumers, even while it is the only one."""
+        """Whether the consumer leaves part of a batch for consumers that may join later, even while
+        it is the only one.
+        """
         self.waiting = False
-        """Whether it is in the rotation."""
+        """Whether the consumer is in its queue's rotation."""
         self.held: dict[int, Unacked] = {}
-        """Its unacked deliveries, by tag, oldest first."""
+        """The consumer's unacked deliveries, by tag, oldest first."""
         self.heard_ms = 0
-        """When it last settled anything or asked for more time."""
+        """When the consumer last settled anything or asked for more time."""
         self.settled_tag = 0
-        """The tag of the latest delivery of which it has settled anything."""
+        """The tag of the latest delivery of which the consumer has settled any message."""
         self.stalled_tag = 0
-        """The latest tag when one of its deliveries timed out; 0 once it has settled something."""
+        """The newest tag that had been issued when one of the consumer's deliveries timed out. It
+        is reset to 0 when the consumer settles something.
+        """
         self.isolated = 0
-        """How many isolated deliveries it has unacked. While there are any, it gets no others."""
+        """How many isolated deliveries the consumer has unacked. While there are any, it gets no
+        others.
+        """
 
     @property
     def can_take(self) -> bool:
-        """Whether it can take a delivery now."""
+        """Whether the consumer can take a delivery now."""
         return self.credit > 0 and self.sink.writable
 
     def add_credit(self, messages: int) -> None:

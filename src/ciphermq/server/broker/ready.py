@@ -1,11 +1,12 @@
 """The order of a queue's ready entries.
 
-New entries are appended to a deque, which is thus in the order of `pos`. Entries that are put
-back go into a heap beside it, also ordered by `pos`, and the lower of both heads is next. So a
-returned batch keeps its old place, and no entry has to move.
+New entries are appended to a deque, which is thus in the order of `pos`. Entries that are put back
+go into a heap beside it, also ordered by `pos`, and the head with the lower `pos` is delivered
+next. So a returned batch keeps its old place, and no entry has to move.
 
-An entry that is removed otherwise (expired, undone) stays where it is and is skipped later. When
-half of the entries are stale, all stale ones are removed.
+An entry that stops being ready without a delivery (because it expires or is undone) is *stale*: it
+stays where it is, and is skipped later. When half of the entries are stale, all stale ones are
+removed.
 
 A long queue is divided: new entries go to a second deque, and from there into pages::
 
@@ -33,7 +34,7 @@ _SWEEP_FROM: Final = 64
 
 
 class OrderedEntry(Protocol):
-    """What the order needs of a `QueueEntry`."""
+    """The part of a `QueueEntry` that `ReadyQueue` uses."""
 
     pos: int
 
@@ -44,7 +45,7 @@ class OrderedEntry(Protocol):
 
 
 class OrderedPage(Protocol):
-    """What the order needs of a `QueuePage`."""
+    """The part of a `QueuePage` that `ReadyQueue` uses."""
 
     first: int
     last: int
@@ -65,7 +66,7 @@ class ReadyQueue(Generic[E, P]):
         self._ties = count()
         self._stale_entries = 0
         self.pages: list[P] = []
-        """In order. Use `add_page` and `remove_page` to change it."""
+        """The queue's pages, in order. Use `add_page` and `remove_page` to change the list."""
         self.newest = self._fresh
         """Where new entries are appended: behind all pages, if there are any."""
         self.most = sys.maxsize
@@ -73,11 +74,13 @@ class ReadyQueue(Generic[E, P]):
         self.pageable = False
         """Whether entries may go into pages."""
         self.read: Callable[[P], list[E]] = _no_pages
-        """Reads a page's entries into memory; the page is not stored any more then."""
+        """The function that reads a page's entries into memory and frees the stored page."""
         self._edge = 0
-        """All `newest` entries are at this `pos` or behind it, if the queue is divided."""
+        """While the queue is divided, all `newest` entries have at least this `pos`."""
         self._behind: int | None = None
-        """Where the entries begin that are neither `fresh` nor returned; None: there are none."""
+        """The `pos` at which the pages or the separate `newest` entries begin, or None if the queue
+        has neither.
+        """
 
     @property
     def fresh(self) -> Iterator[E]:
@@ -88,7 +91,7 @@ class ReadyQueue(Generic[E, P]):
         return heapq.merge(self._fresh, opened, self.newest, key=_pos)
 
     def fresh_from(self, pos: int) -> Iterator[E]:
-        """Return the `fresh` entries at `pos` and behind it."""
+        """Return the `fresh` entries from `pos` on."""
         runs: list[Sequence[E]] = [
             self._fresh,
             *(page.entries for page in self.pages if page.entries),
@@ -183,17 +186,17 @@ class ReadyQueue(Generic[E, P]):
 
     @property
     def divided(self) -> bool:
-        """Whether `newest` entries are apart from those at the head."""
+        """Whether the `newest` entries are in a separate deque from the entries at the head."""
         return self.newest is not self._fresh
 
     def divide(self) -> None:
-        """Append new entries apart from those that are there, so that they can go into pages."""
+        """Start a separate deque for new entries, so that they can go into pages."""
         self._edge = self._fresh[-1].pos + 1 if self._fresh else 0
         self.newest = deque()
         self._update_boundary()
 
     def keep(self, entries: list[E]) -> None:
-        """Take back the oldest of the `newest` entries, which can't go into a page."""
+        """Take back `entries`, which were removed from `newest` but can't go into a page."""
         if not self.pages:
             self._fresh.extend(entries)
             self._edge = entries[-1].pos + 1
@@ -227,7 +230,7 @@ class ReadyQueue(Generic[E, P]):
             self._behind = self._edge if self.divided else None
 
     def _advance(self) -> bool:
-        """Get the next entries that are not at the head yet; return whether there may be any."""
+        """Bring the next page, or else `newest`, to the head; return False if there is neither."""
         if self.pages:
             page = self.pages[0]
             entries = self.read(page) if page.entries is None else page.entries
@@ -246,9 +249,10 @@ class ReadyQueue(Generic[E, P]):
         return False
 
     def reaches_pages(self, found: list[E], most: int) -> bool:
-        """Whether some of the first `most` entries were in a page, and not among those `found`.
+        """Read the next page if it may contain any of the first `most` entries.
 
-        Then the page was read, and they can be found now.
+        `found` are the first entries in memory. Returns whether a page was read, in which case the
+        caller must search again.
         """
         if not self.pages or (len(found) >= most and found[-1].pos < self.pages[0].first):
             return False

@@ -21,7 +21,7 @@ from ciphermq._common import limits
 from ciphermq.protocol.topology import Binding, DeadInfo, ExchangeSpec, QueueSpec
 from ciphermq.server.broker.packing import TIME
 
-# What pages, bitmaps and packed numbers can hold. Decoding checks it.
+# These ranges are what pages, bitmaps and packed numbers can hold. Decoding a record checks them.
 _Natural = Annotated[int, msgspec.Meta(ge=0)]
 _Count = Annotated[int, msgspec.Meta(ge=1, le=limits.MAX_BATCH_MESSAGES)]
 _PublishedMs = Annotated[int, msgspec.Meta(ge=0, le=TIME)]
@@ -57,7 +57,7 @@ class RecordKind(IntEnum):
 
 
 class TopologyRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The whole topology; first in every segment, since earlier segments may be deleted."""
+    """The whole topology. Every segment begins with it, since earlier segments may be deleted."""
 
     fingerprint_key: bytes
     """The engine's key for the fingerprints of sealed bytes, which deduplication compares."""
@@ -65,11 +65,13 @@ class TopologyRecord(msgspec.Struct, frozen=True, array_like=True):
     exchanges: list[ExchangeSpec]
     bindings: list[Binding]
     consumed: list[int] = []
-    """The queues from which messages were taken. Versions up to 2.0.0b3 ignore it."""
+    """The ids of the queues that have been consumed from. Versions up to 2.0.0b3 ignore this
+    field.
+    """
 
 
 class UpdateRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The queue has these settings from now on."""
+    """A record that replaces a queue's settings."""
 
     queue: int
     spec: QueueSpec
@@ -91,16 +93,16 @@ class BatchRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class DelayedBatchRecord(BatchRecord, frozen=True, array_like=True, gc=False):
     """A batch that is not delivered before a certain time.
 
-    Its kind is BATCH: a version that doesn't know `due_ms`, such as 2.0.0a1, delivers the batch at
-    once.
+    The record's kind is still BATCH, so a version that doesn't know `due_ms`, such as 2.0.0a1,
+    delivers the batch at once.
     """
 
     due_ms: int = 0
-    """0 in a `BatchRecord`."""
+    """When the batch is due. This is 0 if a plain `BatchRecord` was decoded."""
 
 
 class AckRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """These messages were acknowledged."""
+    """A record that messages of an entry were acknowledged."""
 
     queue: int
     pos: int
@@ -108,7 +110,7 @@ class AckRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A delivery of these messages failed."""
+    """A record that a delivery attempt failed for messages of an entry."""
 
     queue: int
     pos: int
@@ -118,19 +120,19 @@ class AttemptRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class CrashRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How often consumers crashed while they had these messages unacked.
 
-    Its kind is ATTEMPT: a version that doesn't know `crashes`, such as 2.0.0a1, counts a failed
-    attempt.
+    The record's kind is ATTEMPT, so a version that doesn't know `crashes`, such as 2.0.0a1, counts
+    a failed attempt.
     """
 
     queue: int
     pos: int
     bits: bytes
     crashes: int | None = None
-    """None in a `AttemptRecord`."""
+    """The number of crashes, or None if a plain `AttemptRecord` was decoded."""
 
 
 class DeadRecord(msgspec.Struct, frozen=True, array_like=True):
-    """These messages move from the entry to `targets`, in one step."""
+    """A record that moves messages from an entry to the dead-letter `targets`, in one step."""
 
     queue: int
     pos: int
@@ -140,7 +142,7 @@ class DeadRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RedriveRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """These messages move from a dead-letter queue to the end of `target`. Attempts are reset."""
+    """A record that moves dead letters to the end of `target`, and resets their attempts."""
 
     queue: int
     pos: int
@@ -150,22 +152,22 @@ class RedriveRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class MergeRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The entry takes over all messages of other entries of its batch and queue."""
+    """A record that an entry takes over all messages of its batch's other entries in the queue."""
 
     queue: int
     pos: int
     others: list[int]
-    """The `pos` of each."""
+    """The `pos` of each entry that is taken over."""
     dead: DeadInfo | None
-    """Why the entry's messages are dead letters, those of the others included."""
+    """Why the merged entry's messages are dead letters, or None if they aren't."""
 
 
 class PurgeRecord(msgspec.Struct, frozen=True, array_like=True):
-    """All messages of the queue were removed except `kept`, which were unacked."""
+    """A record that all messages of a queue were removed except `kept`, which were unacked."""
 
     queue: int
     kept: list[tuple[int, bytes]]
-    """``(pos, bits)``."""
+    """The ``(pos, bits)`` of each entry that has unacked messages."""
 
 
 class CopiedEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -183,13 +185,14 @@ class DelayedEntry(CopiedEntry, frozen=True, array_like=True):
     """The state of an entry that was not due yet when it was copied."""
 
     due_ms: int = 0
-    """0 in a `CopiedEntry`."""
+    """When the entry is due. This is 0 if a plain `CopiedEntry` was decoded."""
 
 
 class CopyRecord(msgspec.Struct, frozen=True, array_like=True):
     """The present state of a batch; it replaces all earlier records of the batch.
 
-    The payload is the sealed batch again; without a payload, its bytes are lost.
+    The record's payload is another copy of the sealed batch. A record without a payload means that
+    the batch's bytes are lost.
     """
 
     seq: _Natural
@@ -213,7 +216,7 @@ class DedupRecord(msgspec.Struct, frozen=True, array_like=True):
 
     newest_ms: int
     seen: dict[str, bytes]
-    """By client: 32 bytes for each batch, its id and its fingerprint."""
+    """For each client, 32 bytes for each of its batches: the id and the fingerprint."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

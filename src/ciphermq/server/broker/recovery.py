@@ -5,8 +5,8 @@ when it wrote each one. A record may refer to something that is gone: a queue th
 later, or a batch whose own record was in a dropped segment. Such a record has no effect. If the
 batch still matters, a later *copy* holds its whole state, which replaces everything known of it.
 
-So the oldest segment can be dropped: what only it holds is either copied (batches by `copy`,
-duplicates by `Dedup.record`) or in the next segment's snapshot.
+This is why the oldest segment can be dropped. Whatever only that segment contains is either copied
+(batches by `copy`, dedup entries by `Dedup.record`) or is in the next segment's snapshot.
 """
 
 from __future__ import annotations
@@ -39,10 +39,12 @@ from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
 
 CONTRADICTIONS: Final = (*UNDECODABLE, LookupError, ArithmeticError, struct.error)
-"""What is raised for stored state whose checksum is right, and which no broker would write."""
+"""The exceptions that are raised when stored data has a correct checksum, but content that no
+broker would write.
+"""
 
 Step = Callable[[int, bytes, int, int], None]
-"""``(lsn, meta, size of the payload, place of the payload)``."""
+"""A function that replays one record. It takes ``(lsn, meta, payload size, payload place)``."""
 
 
 class Recovery:
@@ -56,14 +58,14 @@ class Recovery:
         self._state = state
         self._topology = topology
         self._entries: dict[int, dict[int, QueueEntry]] = {}
-        """By queue and pos; used only during a replay."""
+        """The entries in memory, by queue id and `pos`. Used only during a replay."""
         self._crowded: list[Queue] = []
         """Queues with entries that should go into pages after this record."""
         self._most_replayed = sys.maxsize
         self._most: dict[int, int] = {}
         """Paging thresholds by queue id, where they have grown above `_most_replayed`."""
         self._consumed: set[int] = set()
-        """The ids of the queues from which messages were taken; used only during a replay."""
+        """The ids of the queues that have been consumed from. Used only during a replay."""
         self._last = 0
         self._forget_before = 0
         self._steps: Final[dict[int, Step]] = {
@@ -87,13 +89,13 @@ class Recovery:
         }
 
     def begin(self, now: int) -> None:
-        """Start a replay. Batches from before the dedup window are not remembered as duplicates."""
+        """Start a replay. Batches from before the dedup window won't be deduplicated."""
         self._forget_before = now - self._state.bounds.dedup_window_ms
         if self._state.pager is not None:
             self._most_replayed = self._state.pager.most_replayed
 
     def replay(self, lsn: int, kind: int, meta: bytes, size: int, place: int) -> None:
-        """Apply a record. `size` and `place` are those of its payload, or 0."""
+        """Apply a record. `size` and `place` describe its payload, and are 0 if it has none."""
         self._last = lsn
         step = self._steps.get(kind)
         if step is None:
@@ -116,7 +118,8 @@ class Recovery:
         entries, pager = self._entries.get(queue.id, {}), self._state.pager
         if pager is not None:
             pager.file(queue, entries)
-            # Entries that fit no page are examined again each time, so the interval grows.
+            # Each call examines the entries that fit no page again. So the more there are, the
+            # longer we wait before the next call.
             more = max(pager.least_filed, len(entries) // 4)
             self._most[queue.id] = max(len(entries) + more, pager.most_replayed)
 
@@ -152,7 +155,7 @@ class Recovery:
     def _snapshot(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         """Replace the topology by the snapshot's.
 
-        Both differ only if damaged parts of the log were skipped.
+        The two differ only if damaged parts of the log were skipped.
         """
         snapshot = records.decode_snapshot(meta)
         state, topology = self._state, self._topology
@@ -178,12 +181,13 @@ class Recovery:
         self._consumed.update(snapshot.consumed)
 
     def _add_queue(self, queue_id: int, spec: QueueSpec) -> None:
-        """Add a queue in place of one of the same name, whose deletion a repair has lost."""
+        """Add a queue, replacing any queue of the same name whose deletion a repair has lost."""
         former = self._state.queues.get(spec.name)
         if former is not self._state.queues_by_id.get(queue_id, former):
             raise ValueError("two queues have one id")
         if former is not None and former.id == queue_id:
-            # A repair has put a later snapshot in place of the first.
+            # The queue exists already, because a repair has replaced the first snapshot with a
+            # later one.
             self._topology.change_queue(former, spec, self._entries.get(queue_id, {}).values())
             return
         if former is not None:
@@ -191,14 +195,15 @@ class Recovery:
         self._topology.add_queue(queue_id, spec)
 
     def _add_exchange(self, spec: ExchangeSpec) -> None:
-        """Add an exchange in place of one of the same name, whose deletion a repair has lost."""
+        """Add an exchange, replacing any of the same name whose deletion a repair has lost."""
         if (former := self._state.exchanges.get(spec.name)) is not None:
             self._topology.remove_exchange(former)
         self._topology.add_exchange(spec)
 
     def _add_binding(self, binding: Binding) -> None:
         exchange = self._state.exchanges.get(binding.exchange)
-        # Otherwise the next client to declare a queue of that name would get these messages.
+        # Drop a binding whose queue is missing. Otherwise the next client to declare a queue of
+        # that name would get the exchange's messages.
         exists = binding.queue in self._state.queues
         if exists and exchange is not None and binding not in exchange.bindings:
             self._topology.add_binding(exchange, binding)
@@ -283,9 +288,10 @@ class Recovery:
         return entry
 
     def _find_in_page(self, pager: Pager, queue: Queue, pos: int) -> QueueEntry | None:
-        """Bring an entry back into memory, with its whole page while the queue has few there.
+        """Bring a paged entry back into memory, with its whole page if few entries are in memory.
 
-        Records of many queues alternate, and each would read a page again for a single entry.
+        The records of many queues alternate in the journal. If only single entries were taken, each
+        record could read its page again.
         """
         entries = self._entries.setdefault(queue.id, {})
         if len(entries) < pager.front:
@@ -461,13 +467,13 @@ def _copied(entry: QueueEntry, count: int) -> CopiedEntry:
 def delayed_until(due_ms: int) -> DeliveryHistory:
     """Return the history of an entry that is not delivered before `due_ms`.
 
-    The queue's time to live begins then, too.
+    The queue's time to live also counts from that time.
     """
     return DeliveryHistory(placed_ms=due_ms, due_ms=due_ms)
 
 
 def crash_records(batch: StoredBatch) -> list[CrashRecord]:
-    """Return records of the batch's consumer crashes, which a copy omits."""
+    """Return the records of the batch's consumer crashes, because a `CopyRecord` omits them."""
     return [
         crash_record(entry, bits, crashes)
         for entry in batch.all_entries()

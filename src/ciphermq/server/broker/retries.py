@@ -12,10 +12,10 @@ connection lost            as a crash     at once                      ATTEMPT, 
 consumer stopped           no             at once, marked redelivered  none
 =========================  =============  ===========================  =====================
 
-A consumer crash is not a delivery attempt. It is taken back when the same receiver reconnects,
-because then the network was at fault. After several crashes a message is a poison-message
-candidate, see `ciphermq.server.broker.assignment`. A candidate that crashes consumers although it
-is delivered alone is dead-lettered after `max_tries` further crashes.
+A consumer crash is not a delivery attempt. The crash is no longer counted once the same receiver
+reconnects, because then the network was at fault. After several crashes a message is a
+poison-message candidate, see `ciphermq.server.broker.assignment`. A candidate that crashes
+consumers although it is delivered alone is dead-lettered after `max_tries` further crashes.
 
 When the last attempt that a queue allows fails, the message becomes a dead letter. Messages in a
 ``dead.<queue>`` stay there: their attempts are counted, but not limited.
@@ -39,7 +39,7 @@ from ciphermq.server.broker.state import BrokerState
 MISSING_DELIVERIES: Final = 1024 * limits.BLAMED_DELIVERIES  # limit
 """Maximum deliveries remembered for disconnected consumers, in case they reconnect.
 
-Beyond that number, the oldest disconnections stay counted as crashes.
+Beyond this limit, the oldest disconnections are forgotten, and stay counted as crashes.
 """
 
 CRASHES_BEFORE_PAUSE: Final = 6  # limit
@@ -47,7 +47,9 @@ CRASHES_BEFORE_PAUSE: Final = 6  # limit
 Random crashes rarely hit one message so often."""
 
 CANDIDATE_PAUSE: Final = 1.0  # limit
-"""How long such a candidate waits after each further crash."""
+"""Seconds for which a candidate with `CRASHES_BEFORE_PAUSE` crashes waits after each further
+crash.
+"""
 
 
 def _receiver(consumer: Consumer) -> tuple[str, str]:
@@ -66,13 +68,13 @@ class Retries:
         self._state = state
         self._dead_letters = dead_letters
         self._missing: dict[tuple[str, str], list[tuple[QueueEntry, Bitmap]]] = {}
-        """What receivers had unacked when they lost their connections, until they return."""
+        """The messages that each disconnected receiver had unacked, kept until it reconnects."""
         self._missing_deliveries = 0
 
     def returned(self, held: Unacked, now: int, *, delivered: bool = True) -> None:
         """Requeue a delivery whose consumer is gone, without counting an attempt.
 
-        `delivered`: false if the delivery never reached the consumer.
+        Pass ``delivered=False`` if the delivery never reached the consumer.
         """
         entry, bits = held.entry, held.bits
         self._state.deliveries.take_back(held, bits)
@@ -123,7 +125,7 @@ class Retries:
                 self._pop_missing(next(iter(self._missing)))
 
     def reconnected(self, consumer: Consumer) -> None:
-        """Take back the crashes counted for a receiver that consumes again after a disconnection.
+        """Undo the crashes that were counted for a receiver, now that it has reconnected.
 
         The receiver is still running, so none of its unacked messages has crashed it.
         """
@@ -141,7 +143,8 @@ class Retries:
     def timed_out(self, held: Unacked, now: int, *, waited: bool = False) -> None:
         """Take back a delivery that was not settled within the queue's ack timeout.
 
-        `waited`: its consumer may not have begun with it, whatever it has settled since.
+        `waited` says that the consumer may not have started on the delivery, even if it has settled
+        later ones. The timeout then doesn't count against the messages.
         """
         self._state.deliveries.note_timed_out(held, held.bits)
         if waited or not self._state.deliveries.blame_timeout(held):
@@ -153,7 +156,7 @@ class Retries:
             return
         detail = f"no ack within {held.timeout_ms / 1000:g} s"
         for left, _ in self._count_attempt(held, held.bits, detail, now, timed_out=True):
-            self._state.put_back(entry, left, now)  # it has waited long enough
+            self._state.put_back(entry, left, now)  # no back-off: the timeout was delay enough
 
     def _count_crash(self, held: Unacked, now: int) -> None:
         """Count a crash for each message of a delivery, since any of them may be at fault.
@@ -166,7 +169,8 @@ class Retries:
         for before, those in bitmap.by_level(entry.crashes, bits).items():
             crashes = before + 1
             self._record_crashes(entry, those, crashes)
-            # For exclusive consumers the order matters more than the messages that wait behind.
+            # A pause lets later messages overtake. An exclusive consumer needs the order more than
+            # it needs those messages, so it gets no pause.
             pauses = crashes >= CRASHES_BEFORE_PAUSE and not entry.queue.exclusive
             self._requeue_after(entry, those, int(CANDIDATE_PAUSE * 1000) if pauses else 0, now)
 
@@ -181,7 +185,7 @@ class Retries:
     ) -> list[tuple[Bitmap, float]]:
         """Count a failed attempt, and dead-letter the messages that have none left.
 
-        Returns the others, grouped with their back-off in seconds.
+        Returns the other messages in groups, each with its back-off in seconds.
         """
         entry = held.entry
         queue = entry.queue

@@ -15,7 +15,7 @@ from typing import Generic, Protocol, TypeVar
 
 
 class RotationMember(Protocol):
-    """What the rotation needs of a `Consumer`."""
+    """The part of a `Consumer` that the rotation uses."""
 
     number: int
     foreign: bool
@@ -85,8 +85,8 @@ class ConsumerRotation(Generic[C]):
     def next(self, *, foreign: bool, eligible: Callable[[C], bool] | None = None) -> C | None:
         """Return the next consumer that can take a message; None if there is none now.
 
-        `foreign`: the message is foreign. All consumers take those, so both rotations alternate.
-        `eligible`: whether a consumer may have the message at all.
+        `foreign` says that the message is foreign. All consumers take foreign messages, so the two
+        rotations then alternate. `eligible` says whether a consumer may have the message at all.
         """
         if not foreign:
             return _next(self.round, eligible)

@@ -32,14 +32,18 @@ from ciphermq.server.broker.timers import TimerWheel
 from ciphermq.server.broker.times import Times
 
 MAX_TARGETS: Final = 1024
-"""Queues that one publish may go to. Its journal record names all of them."""
+"""Maximum queues that one publish may go to, because its journal record lists all of them."""
 
 
 _EXPIRY_QUANTUM_MS: Final = 250
-"""How late an expired message may appear among the dead letters. It is never delivered."""
+"""How late an expired message may appear among the dead letters. It is not delivered in the
+meantime.
+"""
 _BACKOFF_QUANTUM_MS: Final = 50
 _MAX_CACHED_ROUTES: Final = 4096
-"""How many routing keys are cached: a client may use a new key for each message."""
+"""Maximum cached routes. The cache needs a limit, because a client may use a new routing key for
+each message.
+"""
 
 Sealed = bytes | bytearray | memoryview
 
@@ -88,7 +92,9 @@ class BrokerState:
         self.queues_by_id: dict[int, Queue] = {}
         self.exchanges: dict[str, Exchange] = {}
         self.batches: dict[int, StoredBatch] = {}
-        """By seq. The dict is in the order of the log, except for batches whose copying failed."""
+        """The batches in memory, by seq. The dict is in the order of the log, except for batches
+        whose copying failed.
+        """
         self.dedup = Dedup(bounds.dedup_window_ms, bounds.max_dedup_entries)
         self.payloads = Payloads(bounds.max_payload, bounds.payload_idle_ms)
         self.deliveries = Deliveries(self.wake)
@@ -100,22 +106,26 @@ class BrokerState:
         self.delays: TimerWheel[QueueEntry] = TimerWheel(_BACKOFF_QUANTUM_MS, _still_delayed)
         """Entries that are not due yet."""
         self.durable = 0
-        """The last record on disk. Only entries placed up to it are delivered."""
+        """The lsn of the last record on disk. Only entries placed up to that record are
+        delivered.
+        """
         self.recovered = 0
-        """The last record replayed. Messages up to it may have been delivered before the start."""
+        """The lsn of the last replayed record. Messages up to that record may have been delivered
+        before the start.
+        """
         self.bindings = 0
         self.busy: dict[Queue, None] = {}
         """Queues that may have something to deliver."""
         self.not_durable: deque[QueueEntry] = deque()
         self.pager: Pager | None = None
-        """None: all batches stay in memory."""
+        """Moves waiting batches to the disk. None if all batches stay in memory."""
         self.observer: ChangeObserver | None = None
         """Collects the state for a checkpoint; None while no checkpoint is being made."""
         self._routes: dict[tuple[str, str], tuple[Queue, ...]] = {}
 
     @cached_property
     def foreign_kind(self) -> MessageKind:
-        """The kind of foreign messages. Its extension is loaded with the first of them."""
+        """The kind of foreign messages. Its extension is loaded when the first one is seen."""
         return foreign_kind()
 
     @cached_property
@@ -247,14 +257,15 @@ class BrokerState:
     def end_delay(self, entry: QueueEntry, now: int) -> None:
         """Make the messages of an entry ready, because it is due."""
         bits = entry.queue.parked[entry][UNTIL_DUE]
-        # While the clock may be wrong, the time is kept for `Broker.set_times`.
+        # Clear `due_ms` only if the clock is confirmed. If the clock turns out to be wrong,
+        # `Broker.set_times` needs it to delay the entry again.
         if entry.history is not None and self.times.confirmed:
             entry.history.was_due_ms, entry.history.due_ms = entry.history.due_ms, 0
         entry.queue.unpark(entry, bits)
         self.put_back(entry, bits, now)
 
     def remove(self, entry: QueueEntry, bits: Bitmap) -> bool:
-        """Remove messages, which are not unacked, from an entry.
+        """Remove messages from an entry. None of them may be unacked.
 
         Returns whether the entry is empty now. When its last entry is empty, the batch is finished.
         """
@@ -278,7 +289,7 @@ class BrokerState:
         return True
 
     def remove_ready(self, entry: QueueEntry, bits: Bitmap) -> None:
-        """Remove messages as `remove` does, when they may be ready."""
+        """Remove messages as `remove` does, and mark the entry stale if it is no longer ready."""
         was_ready = entry.ready & bits
         self.remove(entry, bits)
         if was_ready and not entry.ready:
@@ -290,7 +301,8 @@ class BrokerState:
             self.observer.keep(entry.batch)
         if entry.history is not None:
             entry.history.dead = dead
-            # A message that has left this entry may be coming back, with its counts reset.
+            # A message that once left this entry may be returning to it, and must start with no
+            # counts. So drop the counts of the messages that have left.
             for levels in entry.history.levels:
                 kept = {
                     times: left for times, bits in levels.items() if (left := bits & entry.live)
@@ -310,14 +322,17 @@ class BrokerState:
         self.wake(queue)
 
     def check_expiry(self, entry: QueueEntry, now: int) -> None:
-        """Set the expiry timer again if the entry has expired: unacked messages don't expire."""
+        """Set the expiry timer again for an entry that has expired.
+
+        Messages don't expire while they are unacked, so the first timer may have skipped them.
+        """
         expires_ms = entry.expires_ms
         if 0 < expires_ms <= self.times.of_expiry(now):
             self.expiries.add(expires_ms, entry)
 
     def wake(self, queue: Queue) -> None:
         """Mark the queue as busy if any of its consumers may take messages."""
-        if queue.consumers.round or queue.consumers.foreign_round:  # spares each batch a call
+        if queue.consumers.round or queue.consumers.foreign_round:  # `waits`, inlined for speed
             self.busy[queue] = None
 
     def append(self, kind: RecordKind, body: object) -> int:

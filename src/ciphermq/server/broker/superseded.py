@@ -1,9 +1,9 @@
 """Counts the crash of a consumer that is superseded before the broker has seen its connection end.
 
 A process that dies with its machine or its container leaves a half-open connection. If its
-successor has the same name, it takes the unacked messages over long before a heartbeat fails, so
-the connection has nothing unacked when it is lost. Without this count, a poison message would crash
-such consumers for ever.
+successor has the same consumer name, the successor takes over the unacked messages long before a
+heartbeat fails, so the connection has nothing unacked when it is lost. Without this count, a poison
+message would crash such consumers for ever.
 
 A consumer that is superseded in a deploy closes its connection, and nothing is counted.
 """
@@ -26,12 +26,15 @@ class _TakenOver(NamedTuple):
     entry: QueueEntry
     bits: Bitmap
     was_isolated: bool
-    """Whether it was a single poison-message candidate."""
+    """Whether the delivery was a single poison-message candidate."""
 
 
 def _added(earlier: list[_TakenOver], new: list[_TakenOver]) -> list[_TakenOver]:
-    """Both lists, without what is settled or in them twice: a connection may last for months, and
-    its loss is one crash."""
+    """Merge both lists, leaving out settled messages and duplicates.
+
+    A connection may last for months, so the list must not keep growing, and the connection's loss
+    must count as only one crash.
+    """
     again: dict[int, Bitmap] = {}
     for entry, bits, _ in new:
         again[id(entry)] = again.get(id(entry), 0) | bits
@@ -43,7 +46,7 @@ def _added(earlier: list[_TakenOver], new: list[_TakenOver]) -> list[_TakenOver]
 
 
 class SupersededConsumers:
-    """What superseded consumers had unacked, until their connections end."""
+    """Remembers what superseded consumers had unacked, until their connections end."""
 
     def __init__(self, state: BrokerState, dead_letters: DeadLetters) -> None:
         self._state = state
@@ -52,7 +55,7 @@ class SupersededConsumers:
         """By the id of a connection, the deliveries of its superseded consumers, of any queue."""
 
     def note(self, consumer: Consumer, now: int) -> None:
-        """Another receiver supersedes this consumer, whose deliveries are still unacked."""
+        """Remember a consumer's unacked deliveries, because another receiver is superseding it."""
         deliveries, taken_over = self._state.deliveries, []
         for held in deliveries.blamed(consumer.sink.owner):
             if held.consumer is not consumer:
@@ -61,7 +64,8 @@ class SupersededConsumers:
             was_isolated = held.candidates and bits.bit_count() == 1
             crashes = max(bitmap.by_level(entry.crashes, bits)) + 1
             if was_isolated and crashes >= CRASHES_BEFORE_ISOLATION + entry.queue.spec.max_tries:
-                # When this crash is known, the message is already with the next consumer.
+                # Dead-letter the message now. By the time this crash is confirmed, the message
+                # would already be with the next consumer.
                 deliveries.take_back(held, bits)
                 detail = f"{crashes} consumers were lost with it unacked, the last with it alone"
                 self._dead_letters.dead_letter(entry, bits, "consumer-lost", detail, now)
@@ -72,12 +76,14 @@ class SupersededConsumers:
             self._taken_over[owner] = _added(self._taken_over.get(owner, []), taken_over)
 
     def ended(self, owner: object, *, lost: bool) -> None:
-        """A connection has ended. If it was `lost`, count the crash."""
+        """Note that a connection has ended. If it was `lost`, count the crash."""
         taken_over = self._taken_over.pop(id(owner), [])
         for entry, bits, was_isolated in taken_over if lost else ():
             for before, those in bitmap.by_level(entry.crashes, bits & entry.live).items():
-                # Many consumers can crash before the first is missed. Their crashes isolate the
-                # harmless messages, but must not bring those near the dead letters.
+                # Many consumers can crash before the broker notices the first lost connection.
+                # These late crashes may make a message a candidate, but only count further if it
+                # was delivered alone. Otherwise harmless messages would come close to being
+                # dead-lettered.
                 if was_isolated or before <= CRASHES_BEFORE_ISOLATION:
                     if self._state.observer is not None:
                         self._state.observer.keep(entry.batch)

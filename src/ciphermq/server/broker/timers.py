@@ -15,7 +15,9 @@ from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
 _CLEAN_FROM: Final = 64
-"""Buckets (and lists of them) with fewer stale items are not worth cleaning."""
+"""A bucket, or the list of buckets, is not worth cleaning while it has fewer stale items than
+this.
+"""
 
 
 class TimerWheel(Generic[T]):

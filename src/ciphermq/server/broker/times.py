@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Times(NamedTuple):
-    """How far the other times are from the steady one, in ms."""
+    """The offsets in ms of the time of day and the trusted time from the steady time."""
 
     day_offset: int = 0
     trusted_offset: int = 0
@@ -27,10 +27,11 @@ class Times(NamedTuple):
         return now + self.day_offset
 
     def of_publish(self, now: int, created_ms: int) -> int:
-        """Return when a batch is published, which its sender has sealed at `created_ms`.
+        """Return the publish time for a batch that its sender sealed at `created_ms`.
 
-        A queue's time to live counts from then. After a jump that no client has confirmed, the
-        right time is the one before it or the one after it, and the sender's clock tells which.
+        A queue's time to live counts from the publish time. After a clock jump that no client has
+        confirmed, either the time before the jump or the time after it is right, and the sender's
+        clock tells which.
         """
         latest_ms = now + max(self.day_offset, self.agreed_offset)
         return max(now + self.trusted_offset, min(created_ms, latest_ms))
@@ -40,5 +41,5 @@ class Times(NamedTuple):
         return 0 if self.expiry_paused else now + self.trusted_offset
 
     def of_retention(self, now: int) -> int:
-        """Return the time by which unfinished payloads age."""
+        """Return the time on the clock that measures how long unfinished payloads are idle."""
         return now + min(0, self.trusted_offset)

@@ -26,12 +26,12 @@ from ciphermq.server.broker.records import RecordKind, TopologyRecord, UpdateRec
 from ciphermq.server.broker.state import BrokerState
 
 MAX_QUEUE_TTL: Final = 365 * limits.DAY
-"""The longest time to live and ack timeout that a queue can have."""
+"""The longest time to live and ack timeout that a queue can have, in seconds."""
 
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _MAX_QUEUE_NAME: Final = limits.MAX_NAME - len(DEAD_PREFIX)
-"""Leaves space for the prefix in the name of the queue's dead-letter queue."""
+"""The longest queue name. It leaves space for the prefix of the dead-letter queue's name."""
 _BOUNDS: Final = (
     ("max_messages", 1, limits.MAX_QUEUE_MESSAGES),
     ("max_bytes", 1, limits.MAX_QUEUE_BYTES),
@@ -90,8 +90,9 @@ class Topology:
         return self.add_queue(self._state.append(RecordKind.DECLARE_QUEUE, spec), spec)
 
     def adopt_queue(self, spec: QueueSpec) -> Queue:
-        """Return the queue with exactly these settings and this owner, as another engine had it;
-        create it if necessary, regardless of limits.
+        """Return the queue with exactly the settings and owner that it had in another engine.
+
+        The queue is created if necessary, regardless of limits.
         """
         queue = self._state.queues.get(spec.name)
         if queue is None:
@@ -127,7 +128,7 @@ class Topology:
     def change_queue(self, queue: Queue, spec: QueueSpec, entries: Iterable[QueueEntry]) -> None:
         """Apply an UPDATE_QUEUE record.
 
-        `entries`: all of the queue's entries that are in memory.
+        `entries` must be all of the queue's entries that are in memory.
         """
         state = self._state
         before, queue.spec = queue.spec, spec
