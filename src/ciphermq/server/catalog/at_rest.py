@@ -1,15 +1,15 @@
-"""Encrypts keys at rest, and reads the key file for that.
+"""Encrypts key records at rest, and loads the key that encrypts them.
 
-AES-256-GCM with a random nonce for each record. The associated data bind the ciphertext to its
-row::
+Each record is encrypted with AES-256-GCM and a random nonce. The associated data bind the
+ciphertext to its row::
 
     "CipherMQ/2 at rest" ‖ 0 ‖ u16 length ‖ client id ‖ u64 version
 
 So an attacker who can write to the database, but has no key, can neither read a record nor move one
 to another client or version. A stolen disk without the key file reveals no record.
 
-The key file is one line of text with 64 hexadecimal digits, mode 0600. It may also be encrypted
-with a key in a hardware token, or a command prints that line.
+The key file is one line of text with 64 hexadecimal digits, mode 0600. The file may also be
+encrypted with a key in a hardware token. Alternatively, a command can print that line.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from ciphermq.crypto.keystore.files import is_wrapped
 from ciphermq.errors import CatalogError, IdentityError
 
 Unwrap = Callable[[Path], bytes]
-"""Decrypts a file that a hardware token encrypted."""
+"""A function that decrypts a file which a hardware token has encrypted."""
 
 ANOTHER_AES_KEY: Final = (
     "encryption.aes_key is not the one that stored keys are encrypted with: restore that one, or "
@@ -47,10 +47,14 @@ _KEY_TEXT: Final = re.compile(r"\s*([0-9a-fA-F]{64})\s*", re.ASCII)
 
 
 class AtRestKey:
-    """The key; encrypts and decrypts records. It is never printed."""
+    """The at-rest key, which encrypts and decrypts records. It is never printed."""
 
     def __init__(self, key: bytes, *, derived: bool = False) -> None:
-        """A `derived` key comes from an ``aes_key`` of 1.x, which may change at any time."""
+        """Wrap a raw key.
+
+        `derived` says that the key comes from 1.x's ``aes_key``, which operators may change at any
+        time.
+        """
         self.derived = derived
         if len(key) != _KEY_SIZE:
             raise CatalogError(f"an at-rest key has {_KEY_SIZE} bytes, not {len(key)}")
@@ -110,8 +114,10 @@ class AtRestKey:
 
     @classmethod
     def fetch(cls, command: str) -> AtRestKey:
-        """Get the key from a key service; raise `KeyServiceFailed`, or `CatalogError` if `command`
-        prints something else."""
+        """Get the key from a key service by running `command`.
+
+        Raises `KeyServiceFailed` if the command fails, and `CatalogError` if it prints no key.
+        """
         setting = "storage.at_rest_key_command"
         match = _KEY_TEXT.fullmatch(key_service.fetch_secret(command, setting))
         if match is None:
@@ -135,7 +141,7 @@ class AtRestKey:
     def find(self, client: str, version: int, sealed: bytes) -> bytes | None:
         """Decrypt a record as `open` does, but return None if that fails.
 
-        A caller that has a new record can then replace it.
+        A caller that has a new record can then replace the unreadable one.
         """
         try:
             return self.open(client, version, sealed)

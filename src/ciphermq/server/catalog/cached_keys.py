@@ -8,11 +8,13 @@ from typing import Final, NamedTuple
 from ciphermq._common import limits
 
 _MAX_RECORDS: Final = 10_000
-"""All cached records are compared with the database in one statement, which takes some
-milliseconds.
+"""Maximum cached records. All of them are compared with the database in one statement, which then
+takes a few milliseconds.
 """
 _MAX_BYTES: Final = 32 * limits.MIB
-"""A client's record has about 3 KiB, a group's up to `limits.MAX_GROUP_RECORD`."""
+"""Maximum size of the cache. A client's record has about 3 KiB, a group's up to
+`limits.MAX_GROUP_RECORD`.
+"""
 
 
 class CachedKey(NamedTuple):
@@ -28,7 +30,7 @@ class CachedKeys:
     """The most recently used records. The absence of a record is never cached."""
 
     def __init__(self, max_age: float, clock: Callable[[], float]) -> None:
-        """A record is served for `max_age` seconds after it was last checked."""
+        """Create a cache that serves a record for `max_age` seconds after it was last checked."""
         self._max_age = max_age
         self._clock = clock
         self._records: dict[str, CachedKey] = {}
@@ -64,7 +66,7 @@ class CachedKeys:
             self.discard(next(iter(self._records)))
 
     def confirm(self, versions: Iterable[tuple[str, int]]) -> None:
-        """Note that the database has these versions now. Older records are discarded."""
+        """Note that the database has these versions now. Older cached records are discarded."""
         now = self._clock()
         for name, version in versions:
             found = self._records.get(name)

@@ -23,8 +23,9 @@ def configured_catalog(
 ) -> Catalog:
     """Return a catalog, not started: PostgreSQL if there is a ``[database]``, otherwise SQLite.
 
-    Without `make_key` the catalog is only for reading: nothing is written, not even the at-rest key
-    that a server with this configuration creates. `free_space` is passed to `SqliteCatalog`.
+    If `make_key` is false, the catalog is only for reading: the at-rest key file is not created,
+    even if a server with this configuration would create it. `free_space` is passed to
+    `SqliteCatalog`.
 
     Raises `CatalogError`, `ConfigError`, `KeyServiceFailed`, a subclass of `TokenError` or
     `TokenAway` if the keys can't be loaded.

@@ -15,7 +15,7 @@ from ciphermq.server.catalog import sqlite_schema
 def copy_catalog(source: Path, target: Path) -> None:
     """Copy `source` consistently to the new file `target`, sync it and check it.
 
-    A server that has it open can go on meanwhile. Raises `CatalogError` if copy or check fails.
+    A server that has `source` open can keep running. Raises `CatalogError` if copy or check fails.
     """
     try:
         with (
@@ -23,7 +23,7 @@ def copy_catalog(source: Path, target: Path) -> None:
             contextlib.closing(_create(target)) as copy,
         ):
             original.backup(copy)
-            # Without a write-ahead log, the catalog is a single file that can be copied further.
+            # Turn off the write-ahead log, so that the copy is a single file that can be copied on.
             copy.execute("PRAGMA journal_mode = DELETE")
     except (sqlite3.Error, OSError) as error:
         raise CatalogError(f"{source}: the catalog can't be copied to {target}: {error}") from error
@@ -47,9 +47,9 @@ def check_catalog(path: Path) -> int:
 
 
 def find_damage(path: Path) -> str:
-    """Read a whole catalog; return what is damaged, or nothing.
+    """Read a whole catalog; return a description of its damage, or an empty string.
 
-    Raises `CatalogError` if that fails.
+    Raises `CatalogError` if the catalog can't be read for another reason.
     """
     try:
         with contextlib.closing(_open_read_only(path)) as connection:

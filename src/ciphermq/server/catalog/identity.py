@@ -1,8 +1,9 @@
 """A catalog's identity, which is read without creating or changing the catalog.
 
-Each catalog has had a random value from its first start on: the check of its at-rest key. Its name
-is derived from that, so dumps and backups of any age contain it, too. When a derived key changes
-and the check with it, the first check is retained as ``first_check``.
+Since its first start, each catalog has contained a random value: the check value of its at-rest
+key. The catalog's name is derived from that value, so dumps and backups of any age have the same
+name. If a derived key changes, the check value changes too, and the original is retained as
+``first_check``.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class CatalogIdentity(NamedTuple):
     """A catalog's name, and the check value of its at-rest key."""
 
     name: str
-    """`SQLITE` or `POSTGRES`, and 32 hexadecimal digits."""
+    """The prefix `SQLITE` or `POSTGRES`, followed by 32 hexadecimal digits."""
     key_check: bytes
 
 
@@ -67,7 +68,7 @@ def read_sqlite(path: Path) -> CatalogIdentity | None:
 
     Raises:
         ValueError: The file is damaged.
-        CatalogError: It can't be read now.
+        CatalogError: The file can't be read now.
     """
     try:
         if not path.exists():
@@ -77,7 +78,7 @@ def read_sqlite(path: Path) -> CatalogIdentity | None:
         except sqlite3.Error as error:
             if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_READONLY:
                 raise
-        # A crash has interrupted a transaction, which only a writer can roll back.
+        # A crash has interrupted a transaction. Only a writable connection can roll it back.
         return _read_file(path, "rw")
     except (sqlite3.Error, OSError) as error:
         code = getattr(error, "sqlite_errorcode", 0)

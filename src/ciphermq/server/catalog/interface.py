@@ -37,7 +37,7 @@ class CatalogExtension(Protocol):
     """
 
     def note_event(self, event: str, internal_id: bytes, at_ms: int) -> None:
-        """Record an engine's event of a message. Never blocks."""
+        """Record an event that the engine reports for a message. Never blocks."""
 
 
 class Catalog(Protocol):
@@ -52,7 +52,7 @@ class Catalog(Protocol):
 
     @property
     def renewals(self) -> RenewalTable:
-        """The requests for renewals, and the CA's answers."""
+        """The table of requests for certificate renewals, and of the CA's answers."""
 
     @property
     def extension(self) -> CatalogExtension | None:
@@ -77,7 +77,7 @@ class Catalog(Protocol):
         """Store `record` as `put_key` does, if `expected` is stored (compare-and-set).
 
         `expected` is None if there must be no record yet. Returns whether `record` is the stored
-        one now. At most one call with a given `expected` stores anything, on whichever server.
+        one now. Of all calls with the same `expected`, on any server, at most one stores anything.
         """
 
     async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
@@ -91,20 +91,20 @@ class Catalog(Protocol):
         """Return all stored records, sorted by client id."""
 
     async def group_versions(self) -> dict[str, int]:
-        """Return the version of each stored record of a group, whose name has a slash."""
+        """Return the version of each group's stored record. Groups have a slash in their name."""
 
     def note_published(self, publication: Publication) -> None:
         """Record a stored batch. Never blocks; drops and counts the row if the buffer is full."""
 
     def note_event(self, event: str, batch_id: bytes, messages: int, at_ms: int) -> None:
-        """Record an engine's event of a batch, or pass it to the extension. Never blocks.
+        """Record an engine's event for a batch, or pass it to the extension. Never blocks.
 
         Events are ``published``, ``delivered``, ``acked`` and ``dead``. The signature is that of
         `Engine.on_event`'s callback.
         """
 
     async def trace(self, batch_id: bytes) -> dict[str, Any] | None:
-        """Return everything recorded of a batch, including what is still buffered; or None.
+        """Return everything recorded of a batch, including buffered rows, or None if unknown.
 
         The values are plain: ``batch_id`` (bytes), ``client``, ``exchange``, ``routing_key``,
         ``messages``, ``size`` and ``published_ms``. Each of ``delivered``, ``acked`` and ``dead``

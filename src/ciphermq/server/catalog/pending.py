@@ -1,7 +1,7 @@
 """A bounded buffer of metadata that is not yet written.
 
-The event loop adds to it, and the catalog takes groups of rows from it. All events of a batch
-within one flush interval, which is often its whole life, become one row.
+The event loop adds to the buffer, and the catalog takes groups of rows from it. All of a batch's
+events within one flush interval become one row. That often covers the batch's whole life.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ R = TypeVar("R")
 
 
 class BatchRow(msgspec.Struct):
-    """Changes to a batch's row; None: no change. The members are in the columns' order."""
+    """Changes to a batch's row, in the order of the columns. A field that is None is unchanged."""
 
     batch_id: bytes
     client: str | None = None
@@ -48,7 +48,7 @@ class PendingRows(NamedTuple):
 
     batches: list[BatchRow]
     messages: list[Any]
-    """The extension's rows, which only it can read."""
+    """The extension's rows, whose format only the extension knows."""
 
     @property
     def rows(self) -> int:
@@ -65,7 +65,9 @@ class PendingMetadata:
         self._messages: dict[bytes, Any] = {}
         self._in_flight = 0
         self.lock = threading.Lock()
-        """Held while a row is changed, because another thread may take it."""
+        """Held while a row is changed, because the catalog's thread may take the row at any
+        time.
+        """
         self.dropped = 0
 
     def __len__(self) -> int:
@@ -120,7 +122,9 @@ class PendingMetadata:
         return row
 
     def restore_message_row(self, internal_id: bytes, taken: R) -> R:
-        """Buffer a taken row again; return it, or the newer row into which the caller must merge
+        """Put a row from `take` back into the buffer, and return the buffered row for its id.
+
+        If a newer row for that id exists, it is returned, and the caller must merge `taken` into
         it.
 
         The caller holds `lock`.
@@ -147,7 +151,7 @@ class PendingMetadata:
             self._in_flight -= rows
 
     def _admit(self) -> bool:
-        """Return whether another row fits; count it as dropped otherwise."""
+        """Return whether another row fits. If it doesn't, count the row as dropped."""
         if len(self._batches) + len(self._messages) + self._in_flight < self._capacity:
             return True
         self.dropped += 1
@@ -164,7 +168,7 @@ class PendingMetadata:
 
 
 class MetadataNotes:
-    """The base of all catalogs: it buffers metadata, unless its retention is 0 days."""
+    """The base class of all catalogs. It buffers metadata, unless the retention is 0 days."""
 
     extension: CatalogExtension | None
 
@@ -178,7 +182,7 @@ class MetadataNotes:
             self.pending.publish(publication)
 
     def note_event(self, event: str, batch_id: bytes, messages: int, at_ms: int) -> None:
-        """Record an event of a batch, or pass that of a 1.x message to the extension."""
+        """Record a batch's event. An event of a 1.x message goes to the extension instead."""
         if not self.retention_ms:
             return
         if not is_internal_id(batch_id):

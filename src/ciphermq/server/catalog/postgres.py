@@ -42,16 +42,18 @@ class PostgresExtension(CatalogExtension, MessageWriter, Protocol):
     """The extension's part of a PostgreSQL catalog."""
 
     async def start(self, connection: Connection) -> None:
-        """Check its tables and recover its buffered rows. The database has been migrated."""
+        """Check the extension's tables and recover its buffered rows. Called after migrations."""
 
     def stop(self) -> None:
-        """Close its files, after the last flush. May be called again."""
+        """Close the extension's files, after the last flush. May be called again."""
 
 
 POSTGRES_EXTENSIONS: Final = Seam[
     Callable[["PostgresCatalog", bytes | None, Path | None], PostgresExtension]
 ]("postgres_catalog")
-"""The factory gets the catalog, and the catalog's arguments `aes_key` and `spool`."""
+"""The registered extensions. A factory gets the catalog and the catalog's arguments `aes_key` and
+`spool`.
+"""
 
 
 class PostgresCatalog(MetadataNotes):
@@ -77,7 +79,9 @@ class PostgresCatalog(MetadataNotes):
         self.identity = ""
         self._database = database
         self.pool = PostgresPool(database)
-        """Extensions use it for their own tables. The catalog starts and stops it."""
+        """The connection pool, which extensions use for their own tables too. The catalog starts
+        and stops it.
+        """
         self.renewals = PostgresRenewals(self.pool)
         self._key = key
         self._keys = PostgresKeys(self.pool, key, self._now_ms, database.key_cache_seconds)
@@ -157,12 +161,12 @@ class PostgresCatalog(MetadataNotes):
         if not found:
             await self._check_v1_tables(connection)
         for version in range(found, schema.VERSION):
-            # Creating an index on years of 1.x's rows takes longer than the usual timeout.
+            # Use a long timeout, because the migration may have to index years of 1.x's rows.
             await connection.execute(schema.step(version), timeout=_MIGRATION_TIMEOUT)
             await connection.execute(schema.REACHED_VERSION, version + 1)
 
     async def _check_v1_tables(self, connection: Connection) -> None:
-        """Check that existing tables with the names of 1.x's have its columns."""
+        """Check that any existing tables with 1.x's table names also have 1.x's columns."""
         for table, columns in schema.V1_TABLES.items():
             found = dict(await connection.fetch(schema.COLUMNS, table))
             wrong = [column for column in columns if found.get(column) != "text"]
@@ -201,7 +205,7 @@ class PostgresCatalog(MetadataNotes):
         return await self._keys.replace(client, version, record, expected)
 
     async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
-        """Return the client's newest record; with `cached`, the last one seen in an outage."""
+        """Return the client's newest record. With `cached`, use the cache during an outage."""
         return await self._keys.get(client, cached=cached)
 
     async def keys(self) -> list[KeyEntry]:
@@ -217,7 +221,8 @@ class PostgresCatalog(MetadataNotes):
     async def merge(self, source: bytes, number: int, rows: list[tuple[Any, ...]]) -> None:
         """Add a group of rows of batches from another catalog, unless it was added before.
 
-        `source` is 16 bytes that name that catalog, and `number` rises with each of its groups.
+        `source` is 16 bytes that identify the other catalog, and `number` must rise with each of
+        its groups.
         """
 
         async def add(connection: Connection) -> None:
@@ -254,7 +259,7 @@ class PostgresCatalog(MetadataNotes):
     # --- the database ---------------------------------------------------------------------------
 
     async def flush_and_fetch(self, query: str, name: object) -> Any:
-        """Flush the buffered metadata, then return the row with that id."""
+        """Flush the buffered metadata, then return the row that `query` finds for `name`."""
         if self.pool.open:
             try:
                 await self._writer.flush()

@@ -37,7 +37,7 @@ class PostgresKeys:
     def __init__(
         self, pool: PostgresPool, key: AtRestKey, now_ms: Callable[[], int], max_age: float
     ) -> None:
-        """Cached records are served for `max_age` seconds of an outage."""
+        """Create the store. In an outage, cached records are served for `max_age` seconds."""
         self._pool = pool
         self._key = key
         self._now_ms = now_ms
@@ -59,7 +59,7 @@ class PostgresKeys:
     # --- reading --------------------------------------------------------------------------------
 
     async def get(self, client: str, *, cached: bool = False) -> bytes | None:
-        """Return the newest record; with `cached`, the cache's if the database fails."""
+        """Return the newest record. With `cached`, fall back on the cache if the database fails."""
         try:
             row = await self._row(client)
         except CatalogError:
@@ -74,7 +74,9 @@ class PostgresKeys:
         version, sealed = row
         known = self._cache.get(client)
         if known is not None and known.version > version:
-            # If this server's own write has merely overtaken the answer, nothing is stored.
+            # The cache is newer than the row, so a failover may have lost the record: store it
+            # again. If the row was merely read before this server's own write, the statement
+            # changes nothing.
             if await self._write(schema.PUT_KEY, client, known.version, known.record):
                 self.counters.add("keys_restored")
                 _log.warning(
@@ -83,7 +85,8 @@ class PostgresKeys:
                     version=known.version,
                 )
             return known.record
-        self._cache.discard(client)  # also if the row can't be decrypted
+        # Discard first, so that the old record is gone even if the row can't be decrypted.
+        self._cache.discard(client)
         record = self._key.open(client, version, sealed)
         self._cache.put(client, version, record)
         return record
@@ -144,7 +147,7 @@ class PostgresKeys:
     async def _write(
         self, statement: str, client: str, version: int, record: bytes, *more: Any
     ) -> bool:
-        """Run a statement that may store a record; return whether it has."""
+        """Run a statement that may store a record; return whether it did."""
         sealed = self._key.seal(client, version, record)
         values = (client, _bytes(version), sealed, self._now_ms(), *more)
         written = await self._pool.ask(lambda each: each.fetchval(statement, *values), retry=True)
@@ -168,7 +171,8 @@ class PostgresKeys:
                 await self.get(name)
 
     async def _run(self) -> None:
-        # If a connection breaks while it is cancelled, the pool raises that error instead.
+        # Don't rely on cancellation to end the loop: if a connection breaks during the
+        # cancellation, the pool raises that error instead.
         while self._task is not None:
             await asyncio.sleep(_REFRESH_INTERVAL)
             with contextlib.suppress(CatalogError):  # the pool logs an outage

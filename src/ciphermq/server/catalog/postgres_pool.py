@@ -4,7 +4,7 @@ All connections go to the one host that takes writes, which `postgres_primary` f
 host hangs, every use fails at once, so that no request holds up others by waiting for it.
 
 A pooler such as PgBouncer may be in between, and use another database session for each transaction.
-Settings and prepared statements of a session are then lost, or affect other clients. So behind a
+A session's settings and prepared statements are then lost, or affect other clients. So behind a
 pooler, each use of a connection is a transaction that sets what it needs, and no statement is
 prepared.
 """
@@ -36,7 +36,7 @@ from ciphermq.server.settings.catalog import format_host
 from ciphermq.server.settings.values import Address
 
 DATABASE_TIMEOUT: Final = 10.0
-"""The timeout of one statement, or of one attempt to connect."""
+"""Seconds after which one statement, or one attempt to connect, times out."""
 
 
 T = TypeVar("T")
@@ -49,15 +49,17 @@ _BROKEN: Final = (
     asyncpg.InterfaceError,
     asyncpg.InternalClientError,
 )
-"""Failures of one connection, which a new one may not have."""
+"""Errors that mean one connection is broken. A new connection may still work."""
 
-# Every statement here selects rows by name, thousands at most. The planner has poor estimates for
-# arrays, and would sometimes scan a whole table to find them.
+# Every statement here selects at most a few thousand rows by key. The planner has poor estimates
+# for arrays, and would sometimes scan a whole table to find them. So we turn off the plans that
+# scan.
 _SESSION: Final = {
     "enable_seqscan": "off",
     "enable_hashjoin": "off",
     "enable_mergejoin": "off",
-    # The cost that these add to an unavoidable scan would have the statement compiled each time.
+    # The settings above add a huge estimated cost to any unavoidable scan, which would make
+    # PostgreSQL JIT-compile the statement each time.
     "jit": "off",
     # Set regardless of the server's default, because confirmed data must survive a crash.
     "synchronous_commit": "on",
@@ -65,13 +67,15 @@ _SESSION: Final = {
 _SET_LOCAL: Final = "".join(f"SET LOCAL {name} = {value};" for name, value in _SESSION.items())
 _NAME: Final = {"application_name": "ciphermq"}
 _FETCH_INTERVAL: Final = 10.0
-"""Seconds between two runs of the password's command, while the database refuses the log-in."""
+"""Minimum seconds between two runs of the password command while the database refuses the
+log-in.
+"""
 
 _log = get_logger("catalog")
 
 
 class PostgresPool:
-    """A few connections, replaced when they are lost. Its errors never contain the password."""
+    """A pool of a few connections that replaces lost ones. Errors never contain the password."""
 
     def __init__(self, database: DatabaseSection) -> None:
         self._database = database
@@ -102,7 +106,7 @@ class PostgresPool:
 
     @property
     def open(self) -> bool:
-        """Whether it was started and not stopped."""
+        """Whether the pool has been started and not stopped."""
         return self._pool is not None
 
     async def start(self) -> None:
@@ -155,14 +159,15 @@ class PostgresPool:
                 self._drop_connections()  # the other connections lead to the same host
             elif not isinstance(error, asyncpg.PostgresError):
                 # The connection's state is unknown, so it must not be used again.
-                with contextlib.suppress(asyncpg.InterfaceError):  # it is closed already
+                # The connection may be closed already.
+                with contextlib.suppress(asyncpg.InterfaceError):
                     connection.terminate()
             raise
         finally:
             await pool.release(connection, timeout=DATABASE_TIMEOUT)
 
     async def ask(self, work: Callable[[Any], Awaitable[T]], *, retry: bool = False) -> T:
-        """Return what `work` gets from a connection; raise `CatalogError` if the database fails.
+        """Run `work` with a connection; raise `CatalogError` if the database fails.
 
         With `retry`, `work` runs once more on another connection if the first one is broken, as all
         are after a restart or a failover.
@@ -182,7 +187,7 @@ class PostgresPool:
             raise TimeoutError
 
     async def _connect_for_pool(self, *_: object, **_options: object) -> Connection:
-        self._fail_if_hanging()  # the caller may have waited for a free connection
+        self._fail_if_hanging()  # check again: the caller may have waited long
         host = self._primary.host
         connection = await self._connect(host)
         if host != self._primary.host:
@@ -195,7 +200,8 @@ class PostgresPool:
         """Return a writable connection to `host`."""
         try:
             return await self._log_in(host)
-        except (asyncpg.InvalidPasswordError, asyncpg.ProtocolViolationError):  # a pooler's
+        # A pooler reports a wrong password as a protocol violation.
+        except (asyncpg.InvalidPasswordError, asyncpg.ProtocolViolationError):
             now = asyncio.get_running_loop().time()
             if self._database.password_command is None or now < self._next_fetch:
                 raise
@@ -204,7 +210,7 @@ class PostgresPool:
         return await self._log_in(host)
 
     def _fetch_password(self) -> None:
-        """Ask the key service again, which may have changed the password."""
+        """Fetch the password again, because the key service may have changed it."""
         try:
             self._password = self._database.secret()
         except KeyServiceFailed as error:
@@ -237,7 +243,7 @@ class PostgresPool:
         return connection
 
     def _drop_connections(self) -> None:
-        """Close all connections of the pool; whoever waits for an answer on one gets an error."""
+        """Close all connections of the pool. Callers that wait for an answer get an error."""
         for connection in list(self._connections):
             connection.terminate()
         self._connections.clear()
@@ -273,10 +279,10 @@ class PostgresPool:
 
 
 async def _behind_a_pooler(options: dict[str, Any]) -> bool:
-    """Whether there is a pooler: then the answering session is not the one of the log-in.
+    """Return whether a pooler such as PgBouncer is between this server and the database.
 
-    A pooler sends a made-up process id at log-in. This query is one that every pooler accepts, and
-    runs in a transaction.
+    A pooler reports a made-up process id at log-in, so that id differs from the id of the session
+    that answers a query. The query runs in a transaction, in a form that every pooler accepts.
     """
     connection = await asyncpg.connect(**options, server_settings=_NAME, statement_cache_size=0)
     try:
@@ -288,7 +294,7 @@ async def _behind_a_pooler(options: dict[str, Any]) -> bool:
 
 
 async def _nothing_to_reset(_connection: object) -> None:
-    """Do nothing: no statement here leaves anything in the session once its transaction ends."""
+    """Skip asyncpg's reset of a released connection: our statements leave no session state."""
 
 
 def _explain(error: BaseException) -> str:

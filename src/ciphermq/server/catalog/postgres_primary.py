@@ -1,10 +1,10 @@
 """Finds the PostgreSQL host that takes writes, and notices when it no longer does.
 
-One connection of its own checks the host every second. A connection of the pool would not do: a
-busy pool would look like a lost database.
+A dedicated connection checks the host every second. A connection from the pool can't be used for
+this, because a busy pool would look like a lost database.
 
 Nothing here promotes a standby or stops a former primary. The server stays with its host for as
-long as that takes writes.
+long as that host takes writes.
 """
 
 from __future__ import annotations
@@ -25,14 +25,17 @@ FAILURES: Final = (
     OSError,
     asyncpg.PostgresError,
     asyncpg.InterfaceError,
-    asyncpg.InternalClientError,  # the server ends, and the connection has not noticed it yet
+    # Raised if the server has ended, and the connection has not noticed yet.
+    asyncpg.InternalClientError,
 )
 """What asyncpg raises if the database fails."""
 
 _CHECK_INTERVAL: Final = 1.0
-"""Seconds between health checks. A failover takes several."""
+"""Seconds between health checks. A failover takes several seconds."""
 _HEAD_START: Final = 1.0
-"""Seconds after which the next host is tried too, so that one that hangs doesn't hide the rest."""
+"""Seconds after which the next host is tried in parallel, so that a hanging host doesn't block the
+search.
+"""
 
 
 async def require_writable(connection: Connection) -> None:
@@ -54,10 +57,10 @@ class PrimaryMonitor:
         on_lost: Callable[[], None],
         on_change: Callable[[], None],
     ) -> None:
-        """`connect` returns a writable connection.
+        """Create the monitor. `connect` must return a writable connection to a host, or raise.
 
-        `on_lost` is called when the connections to `host` are useless, `on_change` after `host` has
-        changed, or `failures` has become empty or stopped being so.
+        `on_lost` is called when the connections to `host` have become useless. `on_change` is
+        called when `host` has changed, and when an outage begins or ends.
         """
         self._hosts = hosts
         self._connect = connect
@@ -68,7 +71,7 @@ class PrimaryMonitor:
         self.host = hosts[0]
         """The host that was writable last."""
         self.failures: dict[Address, Exception] = {}
-        """Why each host can't be used; empty while `host` can."""
+        """Why each host can't be used. Empty while `host` is usable."""
 
     @property
     def hangs(self) -> bool:
@@ -76,7 +79,7 @@ class PrimaryMonitor:
         return isinstance(self.failures.get(self.host), TimeoutError)
 
     async def start(self) -> None:
-        """Look for a writable host. If there is one, `failures` is empty, and the checks begin."""
+        """Look for a writable host. If one is found, clear `failures` and begin the checks."""
         self.failures = await self._find()
         if not self.failures:
             self._task = asyncio.get_running_loop().create_task(restarting(self._run))
@@ -90,7 +93,8 @@ class PrimaryMonitor:
         self._disconnect()
 
     async def _run(self) -> None:
-        # If a connection breaks while it is cancelled, asyncpg raises that error instead.
+        # Don't rely on cancellation to end the loop: if a connection breaks during the
+        # cancellation, asyncpg raises that error instead.
         while self._task is not None:
             await asyncio.sleep(_CHECK_INTERVAL)
             if self._connection is not None:
@@ -110,7 +114,8 @@ class PrimaryMonitor:
             self._report({self.host: error})
             self._on_lost()
         except FAILURES:
-            self._disconnect()  # the pool's connections may be newer, and still work
+            # Leave the pool's connections alone: they may be newer, and still work.
+            self._disconnect()
 
     def _report(self, failures: dict[Address, Exception], *, moved: bool = False) -> None:
         changed = moved or bool(failures) != bool(self.failures)
@@ -119,7 +124,10 @@ class PrimaryMonitor:
             self._on_change()
 
     async def _find(self) -> dict[Address, Exception]:
-        """Connect to the first writable host, beginning with `host`; otherwise return why not."""
+        """Connect to the first writable host, trying `host` first.
+
+        Returns an empty dict on success, and otherwise each host's error.
+        """
         untried = sorted(self._hosts, key=lambda host: host != self.host)
         attempts: dict[asyncio.Future[Connection], Address] = {}
         failures: dict[Address, Exception] = {}
@@ -137,7 +145,7 @@ class PrimaryMonitor:
                     host = attempts.pop(attempt)
                     try:
                         self._connection = attempt.result()
-                    except (*FAILURES, ValueError) as error:  # the latter for a malformed name
+                    except (*FAILURES, ValueError) as error:  # ValueError: a malformed host name
                         failures[host] = error
                     else:
                         self.host = host

@@ -5,11 +5,11 @@ back to 1.x, and other programs that read these tables go on working. The other 
 ``ciphermq_…``, belong to this catalog and have versions. Each step migrates from the version before
 it, and an older program refuses a newer catalog.
 
-Events identify a 1.x message by `ciphermq.protocol.v1_format.internal_id`, for which its row has no
-column. An index on an expression finds the row. The expression computes the hash from which the id
-is made, and uses the bytes of it that a UUIDv8's version and variant don't overwrite: the last
-seven (in the index) and the first six. It needs a database that stores text as UTF-8 (or as
-SQL_ASCII).
+Events identify a 1.x message by `ciphermq.protocol.v1_format.internal_id`, but 1.x's table has no
+column for that id. So an expression index finds the row. The expression computes the hash from
+which the id is made, and uses those bytes of the hash that a UUIDv8's version and variant don't
+overwrite: the last seven (in the index) and the first six. This requires a database that stores
+text as UTF-8 (or as SQL_ASCII).
 
 All statements take one array for each column, so that a thousand rows need one statement.
 """
@@ -127,7 +127,7 @@ PUT_KEY: Final = """
         WHERE k.version < excluded.version
     RETURNING 1
 """
-"""Returns no row if the version is not newer."""
+"""Stores a key record. Returns no row if the version is not newer than the stored one."""
 
 RESEAL_KEY: Final = """
     UPDATE ciphermq_keys SET sealed = $3, stored_ms = $4 WHERE client = $1 AND version = $2
@@ -140,7 +140,9 @@ REPLACE_KEY: Final = """
     UPDATE ciphermq_keys SET version = $2, sealed = $3, stored_ms = $4
     WHERE client = $1 AND version = $5 RETURNING 1
 """
-"""Compare-and-set: an update that has waited for another checks its condition again."""
+"""Replaces a key record if it has the expected version. This is a safe compare-and-set, because an
+UPDATE that has waited for another one checks its condition again.
+"""
 
 CHANGED_KEYS: Final = """
     SELECT known.client, k.version FROM unnest($1::text[], $2::bytea[]) AS known (client, version)
@@ -156,8 +158,10 @@ ADVANCE: Final = """
         WHERE w.seq < excluded.seq
     RETURNING 1
 """
-"""Returns no row if the group with this number was committed before. That happens when the
-connection broke before the answer came; the counts of deliveries must not be added twice."""
+"""Records the number of a writer's group of rows. Returns no row if that group was committed
+before, which happens when the connection broke before the answer arrived. The group must then be
+skipped, or its delivery counts would be added twice.
+"""
 
 LEAVE: Final = "DELETE FROM ciphermq_writers WHERE writer = $1 OR seen_ms < $2"
 

@@ -1,10 +1,10 @@
 """Writes metadata to PostgreSQL in the background: in groups, in order, each once.
 
-A group is taken from the pending rows and retried until it is committed. Its number is committed
-with it, so that a retry of a committed group writes nothing. While the database is unavailable, the
-other rows wait in `PendingMetadata`, which has a limit. The database may reject a row, for
-example if a client's name has a character that it can't store. Such a row is found by bisecting its
-group, then counted and left out.
+A group is taken from the pending rows and retried until it is committed. The group's number is
+committed with it, so that a retry of a committed group writes nothing. While the database is
+unavailable, the other rows wait in `PendingMetadata`, which has a limit. The database may reject a
+row, for example if a client's name has a character that it can't store. Such a row is found by
+bisecting its group, then counted and left out.
 """
 
 from __future__ import annotations
@@ -27,14 +27,18 @@ from ciphermq.server.catalog.postgres_pool import DATABASE_TIMEOUT, PostgresPool
 from ciphermq.server.catalog.postgres_primary import FAILURES, Connection
 
 DATABASE_ROWS: Final = 1000  # limit
-"""Rows of metadata in one statement, which takes some milliseconds of the event loop's time."""
+"""Maximum rows of metadata in one statement. Sending them takes a few milliseconds of the event
+loop's time.
+"""
 
 _log = get_logger("catalog")
 
 _PRUNE_ROWS: Final = 5_000
 _WRITER_SIZE: Final = 16
 _LOG_EVERY: Final = 1000
-"""Only every so many rejected rows are logged, since a malicious client can cause many."""
+"""After the first rejected row, only one in this many is logged, since a malicious client can cause
+many.
+"""
 
 _ROW_ERRORS: Final = (
     asyncpg.DataError,
@@ -55,7 +59,8 @@ class MessageWriter(Protocol):
     async def write(self, connection: Connection, rows: list[Any], *, committed: bool) -> list[Any]:
         """Write `rows` in the open transaction; return those that are deferred to the next flush.
 
-        `committed`: an earlier attempt has committed them, but its answer was lost.
+        `committed` says that an earlier attempt has already committed the rows, but its answer was
+        lost.
         """
 
     def end_flush(self, deferred: list[Any]) -> None:
@@ -92,7 +97,9 @@ class MetadataWriter:
         self._name = secrets.token_bytes(_WRITER_SIZE)
         self._number = 0
         self._attempted = False
-        """Whether the first group of `_unwritten` has its number, and may be committed already."""
+        """Whether a write of the first group in `_unwritten` was attempted. The group then keeps
+        its number, because it may have been committed already.
+        """
         self._unwritten: deque[PendingRows] = deque()
         self._deferred: list[Any] = []
         self._writing = asyncio.Lock()
@@ -163,7 +170,7 @@ class MetadataWriter:
                 self._messages.end_flush(self._deferred)
 
     async def _write_buffered(self) -> None:
-        """Write groups up to the one that empties the buffer.
+        """Write groups of rows until one of them has emptied the buffer.
 
         Later rows wait for the next flush. Under steady traffic some arrive during every commit,
         and an endless flush would hold up traces, pruning and the deletion of the spool's files.
@@ -194,7 +201,8 @@ class MetadataWriter:
         written = group.rows - len(deferred)
         self._pending.done(written)
         self.counters.add("metadata_rows_written", written)
-        self._note_recovery()  # the rest of an outage's rows may take long
+        # Report the recovery now, because writing an outage's backlog may take long.
+        self._note_recovery()
 
     def _finish_group(self) -> None:
         self._unwritten.popleft()
@@ -259,7 +267,7 @@ class MetadataWriter:
 
 def _halves(group: PendingRows) -> list[PendingRows]:
     batches, messages = len(group.batches) // 2, len(group.messages) // 2
-    # With one row of each kind, separate them; otherwise halving would not end.
+    # A group with one row of each kind must be split by kind, or the bisection would never end.
     batches = batches or (len(group.batches) if group.messages else 0)
     return [
         PendingRows(group.batches[:batches], group.messages[:messages]),

@@ -1,7 +1,7 @@
-"""The catalog's table of requests for renewals and of the CA's answers, a row for each holder.
+"""The catalog's table of renewal requests and the CA's answers, with one row for each holder.
 
-All of it is public, and can be asked for again. The table is made at its first use and has no
-version, so that older servers can still open the catalog.
+All of this data is public, and can be requested again. The table is created at its first use and is
+not part of the versioned schema, so that older servers can still open the catalog.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ _UNDEFINED_TABLE: Final = "42P01"
 
 
 class RenewalRow(NamedTuple):
-    """What is stored for a holder. An empty member is absent."""
+    """The row of one certificate holder. An empty field means that there is no such item."""
 
     holder: str
     request: bytes = b""
-    """Its last request, until that is answered."""
+    """The holder's last request, until it is answered."""
     answer: bytes = b""
     refusal: str = ""
-    """Why the CA has last refused it."""
+    """Why the CA last refused the holder's request."""
 
 
 class RenewalTable(ABC):
-    """The table, in either database. Every method raises `CatalogError` if that fails."""
+    """The table in SQLite or PostgreSQL. Methods raise `CatalogError` if the database fails."""
 
     @abstractmethod
     async def _run(self, statement: str, *values: object) -> list[Any]:
@@ -54,7 +54,7 @@ class RenewalTable(ABC):
         return RenewalRow(*rows[0]) if rows else RenewalRow(holder)
 
     async def rows(self, after: str, most: int) -> list[RenewalRow]:
-        """Return the next rows, in the order of their holders."""
+        """Return up to `most` rows whose holders sort after `after`, in that order."""
         rows = await self._run(f"{_SELECT} WHERE holder > $1 ORDER BY holder LIMIT $2", after, most)
         return [RenewalRow(*row) for row in rows]
 
@@ -63,7 +63,7 @@ class RenewalTable(ABC):
         await self._run(_UPSERT + "request = excluded.request", *RenewalRow(holder, request))
 
     async def put_answer(self, holder: str, answer: bytes) -> None:
-        """Store an answer, and remove request and refusal."""
+        """Store an answer, and clear the holder's request and refusal."""
         changes = "request = excluded.request, answer = excluded.answer, refusal = ''"
         await self._run(_UPSERT + changes, *RenewalRow(holder, answer=answer))
 
@@ -74,7 +74,7 @@ class RenewalTable(ABC):
 
 
 class SqliteRenewals(RenewalTable):
-    """The table in a SQLite catalog, whose method `store` it gets."""
+    """The table in a SQLite catalog. It runs statements through `SqliteCatalog.store`."""
 
     def __init__(self, store: Callable[[Callable[[Connection], object]], Awaitable[None]]) -> None:
         self._store = store
@@ -111,6 +111,6 @@ class PostgresRenewals(RenewalTable):
 
 async def _create(connection: Any) -> None:
     async with connection.transaction():
-        # Wait for another server that does the same.
+        # Wait for any other server that is creating the table too.
         await connection.execute("SELECT pg_advisory_xact_lock($1)", postgres_schema.LOCK)
         await connection.execute(_TABLE)

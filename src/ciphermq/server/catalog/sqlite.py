@@ -36,10 +36,12 @@ from ciphermq.server.catalog.renewals import SqliteRenewals
 T = TypeVar("T")
 
 _BUSY_TIMEOUT_MS: Final = 10_000
-"""A backup may lock the file for a moment."""
+"""How long to wait for a locked file. A backup may lock it for a moment."""
 
 _PRUNE_ROWS: Final = 5_000
-"""Rows pruned in one transaction: that takes some milliseconds, so key look-ups don't wait."""
+"""Maximum rows pruned in one transaction. That takes only milliseconds, so key look-ups don't wait
+long.
+"""
 
 _FULL: Final = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE})
 """SQLite's codes for a full disk. It reports the second one while it opens a file."""
@@ -48,7 +50,9 @@ _GROUP_ROWS: Final = 1_000
 """Rows that a move to PostgreSQL copies at a time."""
 
 _FREE_SPACE_ATTEMPTS: Final = 4
-"""How often a key's write asks for disk space: other writers may take it first."""
+"""How often the write of a key asks for disk space. Once is not enough, because other writers may
+take the space first.
+"""
 
 _log = get_logger("catalog")
 
@@ -57,7 +61,7 @@ class SqliteExtension(CatalogExtension, Protocol):
     """The extension's part of a SQLite catalog."""
 
     def write(self, connection: sqlite3.Connection, rows: list[Any]) -> None:
-        """Write its buffered rows in the open transaction, on the catalog's thread."""
+        """Write the extension's buffered rows in the open transaction, on the catalog's thread."""
 
 
 SQLITE_EXTENSIONS: Final = Seam[Callable[["SqliteCatalog"], SqliteExtension]]("sqlite_catalog")
@@ -164,8 +168,11 @@ class SqliteCatalog(MetadataNotes):
         return {group: int.from_bytes(version, "big") for group, version in rows}
 
     async def store(self, write: Callable[[sqlite3.Connection], object]) -> None:
-        """Write a key durably, also on a full disk: its client may be the receiver that frees
-        it."""
+        """Run `write` in a synced transaction, borrowing disk space if the disk is full.
+
+        A key must be stored even on a full disk, because its client may be the receiver that would
+        free the disk.
+        """
 
         def store(connection: sqlite3.Connection) -> None:
             for left in reversed(range(_FREE_SPACE_ATTEMPTS + 1)):
@@ -185,7 +192,8 @@ class SqliteCatalog(MetadataNotes):
     ) -> None:
         found = _stored(connection, client)
         if found is not None and found[0] >= version:
-            # None means that it was changed, or encrypted with another `aes_key`.
+            # `stored` is None if the row can't be decrypted, because it was changed or has another
+            # `aes_key`. Such a row may be overwritten.
             stored = self.key.find(client, version, found[1]) if found[0] == version else b""
             if stored == record:
                 return
@@ -208,15 +216,15 @@ class SqliteCatalog(MetadataNotes):
         return None if row is None else dict(zip(sqlite_schema.TRACE_COLUMNS, row, strict=True))
 
     async def name(self) -> bytes:
-        """Return 16 bytes that only this catalog has."""
+        """Return 16 bytes that identify this catalog."""
         query = "SELECT value FROM settings WHERE name = 'at_rest_check'"
         (check,) = await self.call(lambda connection: connection.execute(query).fetchone())
         return sha256(check).digest()[:16]
 
     async def recorded(self, group: int) -> list[tuple[Any, ...]] | None:
-        """Return the rows of batches in a group, counted from 0; None if there are no more.
+        """Return one group of batch rows for a move to PostgreSQL, or None after the last.
 
-        A row is always in the same group.
+        Groups are numbered from 0. A row stays in the same group on every call.
         """
 
         def read(connection: sqlite3.Connection) -> list[tuple[Any, ...]] | None:
@@ -230,7 +238,7 @@ class SqliteCatalog(MetadataNotes):
         return await self.call(read)
 
     async def flush_and_fetch(self, query: str, name: bytes) -> Any:
-        """Flush the buffered metadata, then return the row with that id."""
+        """Flush the buffered metadata, then return the row that `query` finds for `name`."""
 
         def look(connection: sqlite3.Connection) -> Any:
             self._flush(connection)
@@ -302,7 +310,8 @@ class SqliteCatalog(MetadataNotes):
         return connection
 
     def _check_key(self, connection: sqlite3.Connection) -> None:
-        # The markers name the catalog by this row, so it must be on the disk before they are.
+        # The data directory's markers identify the catalog by this row. So the row must be on the
+        # disk before a marker is written.
         with _synced(connection), _transaction(connection):
             query = "SELECT value FROM settings WHERE name = 'at_rest_check'"
             row = connection.execute(query).fetchone()
@@ -399,7 +408,7 @@ def _stored(connection: sqlite3.Connection, client: str) -> tuple[int, bytes] | 
 
 @contextlib.contextmanager
 def _synced(connection: sqlite3.Connection) -> Iterator[None]:
-    """Sync what is committed inside this context.
+    """Sync to the disk every commit that is made inside this context.
 
     If a power cut lost a confirmed key, senders would know a higher version than the server has.
     """
@@ -417,7 +426,7 @@ def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
         yield
         connection.execute("COMMIT")
     except BaseException:
-        # SQLite may have rolled back a commit that failed because the disk was full.
+        # If a commit fails because the disk is full, SQLite may already have rolled it back.
         if connection.in_transaction:
             connection.execute("ROLLBACK")
         raise
