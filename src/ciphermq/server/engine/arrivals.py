@@ -1,8 +1,9 @@
-"""Queues whose older messages are still on their way here, from another engine.
+"""Holds back publishes to queues whose older messages are still moving here from another engine.
 
-A publish to such a queue must not overtake them, so it waits. Most queues need milliseconds. After
-`_WAIT_TIMEOUT` the publish is refused instead, and its sender sends it again: until a publish is
-answered, later ones of the same connection can't be confirmed, whichever queue they go to.
+A publish to such a queue must not overtake the older messages, so it waits. For most queues that
+takes milliseconds. After `_WAIT_TIMEOUT` the publish is refused instead, and its sender resends it.
+The wait must be short, because until a publish is answered, later publishes on the same connection
+can't be confirmed, whichever queue they go to.
 """
 
 from __future__ import annotations
@@ -33,23 +34,23 @@ class _HeldPublish:
 
 
 class Arrivals:
-    """The messages that other engines still hold for this one's queues, and the publishes that
-    wait.
-    """
+    """Tracks the messages still to come from another engine, and the publishes waiting for them."""
 
     def __init__(self) -> None:
         self.expected = False
         """Whether a move to this engine has begun; until then no publish calls `wait`."""
         self.moving = False
-        """Whether a move is unfinished. Delayed and expired messages may come after `done`."""
+        """Whether a move is unfinished. Delayed and expired messages may still arrive in a queue
+        after `done` was called for it.
+        """
         self._left: dict[str, int] = {}
         self._held: dict[_HeldPublish, None] = {}
         self._refused: dict[str, asyncio.TimerHandle] = {}
         self._going = 0
-        """Publishes that were released and have not run yet."""
+        """How many publishes were released from waiting, but have not run yet."""
 
     def __bool__(self) -> bool:
-        """Whether publishes have to call `wait`, if only to keep their order."""
+        """Whether publishes have to call `wait`, even if only to keep their order."""
         return bool(self._left or self._refused or self._going)
 
     # --- for what moves the messages ----------------------------------------------------------
@@ -65,7 +66,7 @@ class Arrivals:
             self._left[queue] = max(0, self._left[queue] - messages)
 
     def done(self, queue: str) -> None:
-        """Let publishes into the queue: everything older is here."""
+        """Let publishes into the queue, because all of its older messages have arrived."""
         if self._left.pop(queue, None) is None:
             return
         before: list[_HeldPublish] = []
@@ -91,9 +92,9 @@ class Arrivals:
             raise self._why(queue)
 
     async def wait(self, client: str, queues: Iterable[str]) -> None:
-        """Return when a client may publish to these queues, in the order of the calls.
+        """Wait until a client may publish to these queues. Calls return in their original order.
 
-        Raises `Unavailable` if that takes long.
+        Raises `Unavailable` after `_WAIT_TIMEOUT`, or if a publish of this client was just refused.
         """
         wanted = frozenset(queues)
         if client in self._refused:
@@ -122,14 +123,13 @@ class Arrivals:
             self._going -= 1
 
     def _may_go(self, client: str, queues: frozenset[str], before: Iterable[_HeldPublish]) -> bool:
-        """Whether a publish needn't wait for older messages, nor for an earlier one of its
-        client."""
+        """Whether a publish need not wait for older messages or its client's earlier publishes."""
         return self._left.keys().isdisjoint(queues) and not any(
             each.client == client and each.queues & queues for each in before
         )
 
     def _refuse(self, late: _HeldPublish) -> None:
-        """Refuse a publish, and all that its client has sent after it."""
+        """Refuse a publish that has waited too long, and all other waiting ones of its client."""
         client = late.client
         for held in [each for each in self._held if each.client == client]:
             del self._held[held]

@@ -1,4 +1,4 @@
-"""A broker's times, and what a jump of the system's clock does to each.
+"""The clocks of a broker, and how a jump of the system's clock affects each of them.
 
 ===============  ========================================  ====================================
 time             is for                                    when the system's clock jumps
@@ -10,8 +10,9 @@ time             is for                                    when the system's clo
 `retention`      deleting unfinished payloads              is the earlier of steady and trusted
 ===============  ========================================  ====================================
 
-Expiry can't be undone, and a clock that jumps ahead is often wrong. So it waits for a second
-opinion. A clock can be as wrong at the start, so nothing expires before the first client either.
+Expiry can't be undone, and a clock that jumps ahead is often wrong. So expiry waits until a
+client's clock confirms the new time. The clock can be just as wrong at the start, so nothing
+expires before the first client has connected either.
 """
 
 from __future__ import annotations
@@ -26,19 +27,24 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.server.broker.times import Times
 
 _MIN_JUMP_MS: Final = 500
-"""A smaller difference between the clocks is ignored. NTP makes such corrections gradually, and to
-both clocks alike."""
+"""A smaller difference between the system's clock and the steady clock doesn't count as a jump. NTP
+makes such corrections gradually, and to both clocks alike.
+"""
 _LOCAL_JUMP_MS: Final = 7 * limits.DAY * 1000
-"""The largest jump that a client on the broker's machine confirms. It reads the same clock, so it
-proves nothing, but many brokers have no other clients, and most small jumps are corrections."""
+"""The largest jump that a client on the broker's own machine can confirm. Such a client reads the
+same clock, so it proves nothing. But many brokers have no other clients, and most small jumps are
+corrections.
+"""
 _INTERVAL: Final = 1.0
-"""Seconds between two comparisons of the clocks. No event tells a process of a jump."""
+"""Seconds between two comparisons of the clocks. We must poll, because no event tells a process of
+a jump.
+"""
 
 _log = get_logger("engine")
 
 
 def _awake_ms() -> int:
-    """The clock of the event loop's timers, which stands still while the machine is suspended."""
+    """Return the time of the event loop's timers, which stops while the machine is suspended."""
     return clock.source.monotonic_ns() // 1_000_000
 
 
@@ -51,7 +57,10 @@ class BrokerClock:
         system: Callable[[], int] = now_ms,
         awake: Callable[[], int] = _awake_ms,
     ) -> None:
-        """`steady` begins at the time of `system`, which may be set at any time."""
+        """Create the clock.
+
+        `steady` starts at the same time as `system`, but doesn't follow when `system` is set.
+        """
         self.steady = steady or SteadyClock()
         self._system = system
         self._awake = awake
@@ -64,7 +73,9 @@ class BrokerClock:
         self.unconfirmed_ms = 0
         """How far the clock has jumped forwards since a client agreed with it."""
         self.expiry_paused = False
-        """Whether nothing expires, because no client has come since the start."""
+        """Whether expiry is paused, because no client with an agreeing clock has connected since
+        the start.
+        """
         self.jumps = 0
 
     # --- times --------------------------------------------------------------------------------
@@ -78,7 +89,7 @@ class BrokerClock:
         return self.time_of_day() - self.unconfirmed_ms
 
     def left_until(self, expires_ms: int) -> int | None:
-        """Return how long a message lives that expires then; None: it may not expire for now."""
+        """Return the ms left until `expires_ms`, or None if it is 0 or expiry is paused."""
         if not expires_ms or self.expiry_paused:
             return None
         return max(0, expires_ms - self.trusted())
@@ -89,12 +100,12 @@ class BrokerClock:
         return max(0, self._agreed_ms - self.offset_ms)
 
     def times(self) -> Times:
-        """Return what the broker's state machine needs to know."""
+        """Return the clock offsets for the broker's state machine."""
         trusted_ms = self.offset_ms - self.unconfirmed_ms
         return Times(self.offset_ms, trusted_ms, self.expiry_paused, self._agreed_ms)
 
     def retention(self) -> int:
-        """Return the time by which old records are deleted."""
+        """Return the time against which old records are checked for deletion."""
         return min(self.steady(), self.trusted())
 
     # --- changes ------------------------------------------------------------------------------
@@ -108,7 +119,7 @@ class BrokerClock:
             listener()
 
     def pause_expiry(self) -> None:
-        """Let nothing expire until the first client comes whose clock doesn't disagree."""
+        """Pause expiry until a client connects whose clock doesn't disagree with the broker's."""
         self.expiry_paused = True
         self._changed()
 
@@ -122,7 +133,7 @@ class BrokerClock:
         """Follow the system's clock if it has jumped."""
         before, system, awake, after = self.steady(), self._system(), self._awake(), self.steady()
         if after - before > _MIN_JUMP_MS // 2:
-            return  # the process was stopped between the readings, which would look like a jump
+            return  # The process was paused between the readings, which would look like a jump.
         suspended_ms = after - awake - self._suspended_ms
         if suspended_ms > _MIN_JUMP_MS:
             self._suspended_ms += suspended_ms
@@ -146,11 +157,12 @@ class BrokerClock:
             self._changed()
 
     def hear(self, client_ms: int, *, elsewhere: Callable[[], bool] = lambda: True) -> None:
-        """Take the time in a client's HELLO as a second opinion; 0: the client states none.
+        """Compare the broker's clock with the time in a client's HELLO, which is 0 if absent.
 
-        `elsewhere` says whether the client is on another machine. One on this machine reads the
-        same clock, so it confirms no jump beyond `_LOCAL_JUMP_MS`. Any client whose clock doesn't
-        disagree ends the pause after a start, also one that states no time.
+        `elsewhere` says whether the client is on another machine. A client on this machine reads
+        the same clock, so it can't confirm a jump larger than `_LOCAL_JUMP_MS`. Any client whose
+        clock doesn't disagree ends the pause of expiry after a start, even a client that states no
+        time.
         """
         self.check()
         before = self.times()
@@ -160,7 +172,9 @@ class BrokerClock:
         elif abs(ahead_ms) <= limits.CLOCK_SKEW * 1000:
             self.expiry_paused = False
             unconfirmed_ms = self.unconfirmed_ms
-            # After a jump of less than the allowed skew, a client is near both times.
+            # If the jump was smaller than the allowed skew, the client's time is within the skew of
+            # both the old and the new time. It confirms the jump only if it is closer to the new
+            # one.
             near = all(
                 abs(ahead_ms) <= abs(ahead_ms + jump_ms)
                 for jump_ms in (unconfirmed_ms, self.offset_ms - self._agreed_ms)

@@ -19,10 +19,12 @@ from ciphermq.server.broker.queues import StoredBatch, Unacked
 from ciphermq.server.engine.interface import Delivery, EngineSink, Sealed
 
 READ_AHEAD: Final = 2 * limits.MIB  # limit
-"""Payloads that are being read for one consumer: a few large batches, or a thousand small ones."""
+"""Maximum bytes that are being read from disk for one consumer: a few large batches, or a thousand
+small ones.
+"""
 
 Result = Sealed | PayloadDamaged | Unavailable
-"""The bytes, or why there are none: they are damaged, or the engine is stopping."""
+"""A batch's bytes, or the error if they are damaged or the engine is stopping."""
 Callback = Callable[[Result], None]
 
 
@@ -50,7 +52,7 @@ class _Slot:
 
 
 class DeliveryQueue:
-    """A consumer's deliveries whose bytes are being read; the broker's `ConsumerSink`."""
+    """A consumer's deliveries that wait for their bytes. This is the broker's `ConsumerSink`."""
 
     def __init__(
         self,
@@ -76,12 +78,12 @@ class DeliveryQueue:
 
     @property
     def writable(self) -> bool:
-        """Whether the connection takes more, and not too much is being read for it."""
+        """Whether the connection can take more, and the read-ahead is below its limit."""
         return self._ahead < READ_AHEAD and self.sink.writable
 
     @property
     def reading(self) -> bool:
-        """Whether deliveries have used credit, and are not sent yet."""
+        """Whether any deliveries have already used credit, but still wait for their bytes."""
         return bool(self._waiting)
 
     def push(self, held: Unacked) -> None:
@@ -104,7 +106,7 @@ class DeliveryQueue:
         while waiting and waiting[0].result is not None:
             first = waiting.popleft()
             self._ahead -= first.held.entry.batch.size
-            # It may have been taken back while its bytes were read.
+            # The delivery may have been taken back while its bytes were read.
             if not first.held.bits:
                 continue
             if isinstance(first.result, PayloadDamaged):
@@ -119,14 +121,14 @@ class DeliveryQueue:
         self.sink.deliver(delivery_of(held, sealed))
 
     def close(self) -> list[Unacked]:
-        """End the queue with its consumer; return the deliveries that were not sent."""
+        """Empty the queue because its consumer has ended; return the deliveries not yet sent."""
         waiting, self._waiting = self._waiting, deque()
         self._ahead = 0
         return [slot.held for slot in waiting if slot.held.bits]
 
 
 def delivery_of(held: Unacked, sealed: Sealed) -> Delivery:
-    """Return the delivery in the form that the server gets."""
+    """Convert the broker's `Unacked` into the `Delivery` that the server sends."""
     entry = held.entry
     batch = entry.batch
     dead = entry.history.dead if entry.history else None

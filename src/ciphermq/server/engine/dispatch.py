@@ -26,10 +26,10 @@ from ciphermq.server.engine.delivery_queue import (
 from ciphermq.server.engine.interface import Delivery, EngineSink
 
 _DELIVERIES_PER_RUN: Final = 256
-"""Deliveries made before the event loop gets to run other tasks."""
+"""Maximum deliveries before the dispatch lets the event loop run other tasks."""
 
 Event = Callable[[str, bytes, int, int], None]
-"""What `Engine.on_event` calls."""
+"""The type of the callback of `Engine.on_event`."""
 
 _log = get_logger("engine")
 
@@ -46,7 +46,7 @@ class EngineStore(Protocol):
         """The callbacks for events, see `Engine.on_event`."""
 
     def emit(self, event: str, batch_id: bytes, messages: int) -> None:
-        """Call each of `events`."""
+        """Call each callback in `events`."""
 
 
 class Dispatch:
@@ -91,7 +91,10 @@ class Dispatch:
         self._broker.set_times(self._broker_clock.times(), self._clock())
 
     def _follow_clock(self) -> None:
-        """Tell the broker of a jump, and set the timer again: it has missed a suspension, too."""
+        """Tell the broker of a clock jump, and reset the timer.
+
+        The timer may be late, because it stands still while the machine is suspended.
+        """
         self._set_times()
         if self._timer is not None:
             self._timer.cancel()
@@ -99,7 +102,7 @@ class Dispatch:
         self.wake()
 
     def wake(self) -> None:
-        """Schedule one run, because something may be ready or a deadline nearer."""
+        """Schedule one run, because a message may be ready or a deadline may have moved closer."""
         if not self._awake:
             self._awake = True
             self._loop.call_soon(self._run)
@@ -194,12 +197,12 @@ class Dispatch:
         return consumer.number
 
     def take_credit(self, number: int, messages: int) -> bool:
-        """Use a consumer's credit for messages that are in no queue; false if it has none."""
+        """Take a consumer's credit for transient messages; return False if it has none."""
         consumer = self._broker.state.deliveries.consumers.get(number)
         if consumer is None or consumer.credit <= 0 or consumer.queue.spec.paused:
             return False
-        # These messages overtake those that are being read, for which the client must still have
-        # credit when they arrive.
+        # Transient messages overtake deliveries that are still being read from disk. The client
+        # must have credit left when those deliveries arrive, so don't overdraw it.
         outgoing = consumer.sink
         if consumer.credit < messages and isinstance(outgoing, DeliveryQueue) and outgoing.reading:
             return False
@@ -209,7 +212,8 @@ class Dispatch:
     def notify_ended(self, consumer: Consumer, reason: str, code: str) -> None:
         """Notify a consumer that the broker has ended it.
 
-        The notice is sent later, since the consumer may be the caller.
+        The notice is sent in the next iteration of the event loop, since the consumer itself may be
+        the caller.
         """
         outgoing = consumer.sink
         if isinstance(outgoing, DeliveryQueue):
@@ -235,7 +239,7 @@ class Dispatch:
     async def fetch(
         self, queue: str, *, owner: object, messages: int, kind: MessageKind | None
     ) -> list[Delivery]:
-        """Return the oldest batches, with their bytes, until they hold `messages`."""
+        """Return the oldest batches with their bytes, until they contain `messages` messages."""
         found: list[Delivery] = []
         while messages > 0:
             assigned = self._broker.assignment.fetch(

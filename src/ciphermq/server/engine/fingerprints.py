@@ -32,4 +32,6 @@ class Fingerprints:
         self.of: Callable[[bytes | bytearray | memoryview], bytes] = partial(
             AESGCM(key).encrypt, _NONCE, b""
         )
-        """Returns the 16-byte fingerprint; equal bytes give equal fingerprints."""
+        """A function that returns the 16-byte fingerprint of some bytes. Equal bytes give equal
+        fingerprints.
+        """

@@ -28,8 +28,9 @@ class Guarantees(msgspec.Struct, frozen=True):
     """What an engine guarantees. One conformance suite tests each engine for what it declares."""
 
     partial_ack: bool
-    """An ack that was confirmed survives a crash, also one of a part of a batch. Otherwise the
-    messages may be delivered again."""
+    """Whether a confirmed ack survives a crash even if it covers only part of a batch. If not,
+    those messages may be delivered again.
+    """
     dedup: bool
     atomic_fanout: bool
     peek: bool
@@ -37,14 +38,17 @@ class Guarantees(msgspec.Struct, frozen=True):
     payloads: bool = False
     """Whether consumers can `read` the chunks of large payloads."""
     delay: bool = False
-    """Messages can be delivered from a certain time on."""
+    """Whether messages can be published with a delay."""
     keeps_place: bool = True
-    """A batch of which only a part is settled returns to its old place, not to the queue's end."""
+    """Whether a partly settled batch returns to its old place, and not to the queue's end."""
     counts: bool = True
-    """A queue's counts are exact. Otherwise a waiting batch counts as one message, and the counts
-    lag a moment."""
+    """Whether a queue's counts are exact. If not, a waiting batch counts as one message, and the
+    counts lag a moment.
+    """
     exclusive: bool = False
-    """A consumer can have a queue to itself, and its successor gets the rest in order."""
+    """Whether a consumer can have a queue to itself, with its successor getting the rest in
+    order.
+    """
 
 
 class PublishRequest(msgspec.Struct, frozen=True):
@@ -54,7 +58,7 @@ class PublishRequest(msgspec.Struct, frozen=True):
     header: Header
     sealed: Sealed
     due_ms: int = 0
-    """When the messages may first be delivered; 0: at once."""
+    """When the messages may first be delivered, or 0 for at once."""
 
 
 class Published(msgspec.Struct, frozen=True):
@@ -68,12 +72,16 @@ class Delivery(msgspec.Struct, frozen=True):
     """A batch delivered to a consumer. It is unacked until each message in `live` is settled."""
 
     consumer: int
-    """0 for a fetch."""
+    """The consumer's number, or 0 for a fetch."""
     tag: int
-    """Unique since the engine's start; identifies the delivery in `ack` and `nack`."""
+    """The number that identifies the delivery in `ack` and `nack`. It is unique since the engine's
+    start.
+    """
     queue: str
     live: Bitmap
-    """The messages delivered. The others are settled already or delivered to other consumers."""
+    """The batch's messages that this delivery covers. The others are settled already or were
+    delivered to other consumers.
+    """
     count: int
     """The number of messages in the whole batch."""
     redeliveries: int
@@ -98,9 +106,11 @@ class Peeked(msgspec.Struct, frozen=True):
     unacked: bool
     dead: DeadInfo | None = None
     due_ms: int = 0
-    """When its messages may first be delivered; 0: they may be already."""
+    """When the batch's messages may first be delivered, or 0 if they are due already."""
     pos: int = 0
-    """Its place in the queue, which stays while other batches leave; 0: the engine has none."""
+    """The batch's position in the queue, which doesn't change when other batches leave. It is 0 if
+    the engine has no positions.
+    """
 
 
 class ConsumerState(msgspec.Struct, frozen=True):
@@ -110,31 +120,33 @@ class ConsumerState(msgspec.Struct, frozen=True):
     client: str
     name: str
     credit: int
-    """How many more messages it takes."""
+    """How many more messages the consumer will take."""
     unacked_batches: int
     settled_ms: int
-    """When it last settled anything; 0: never."""
+    """When the consumer last settled anything, or 0 if it never did."""
 
 
 class QueueState(msgspec.Struct, frozen=True):
     """A queue's consumers, and why its messages are waiting."""
 
     held_up_by: str
-    """The reason as text; empty if nothing holds them up."""
+    """Why the messages are waiting, as text. Empty if nothing holds them up."""
     consumers: list[ConsumerState]
     retried: int = 0
     """How many of the messages that count as ready wait for another delivery attempt."""
     siblings: int = 0
-    """How many more entries than batches it has: each rejection makes an entry of its own."""
+    """How many more entries than batches the queue has. Each rejection creates a separate entry for
+    its batch.
+    """
 
 
 class OldestSealed(msgspec.Struct, frozen=True):
     """When the oldest batch of a queue was sealed."""
 
     at_ms: int
-    """0: no batch was found."""
+    """The sealing time, or 0 if no batch was found."""
     complete: bool
-    """False: the queue may have an older batch, which the engine could not see."""
+    """False if the queue may have an older batch that the engine could not see."""
 
 
 class Disk(msgspec.Struct, frozen=True):
@@ -155,7 +167,7 @@ class EngineSink(Protocol):
     """Where a consumer's deliveries go; the server's session implements it.
 
     All sinks of a session share an `owner` object, by which `ack`, `nack` and `release` identify
-    it.
+    the session.
     """
 
     @property
@@ -225,9 +237,10 @@ class Engine(Protocol):
         """Return since when a queue's oldest ready, unacked or retried message has waited, or 0."""
 
     async def oldest_sealed(self, names: list[str], since_ms: int) -> list[OldestSealed]:
-        """Return each queue's earliest sealing time from `since_ms` on, wherever its batches are.
+        """Return when each queue's oldest batch was sealed, ignoring those before `since_ms`.
 
-        Foreign messages are left out, and so are dead letters whose sender was refused.
+        This covers the batches wherever they are stored. Foreign messages are left out, and so are
+        dead letters whose sender was refused.
         """
 
     def queues(self) -> list[QueueInfo]: ...
@@ -244,8 +257,11 @@ class Engine(Protocol):
         """
 
     async def check_route(self, header: Header, size: int) -> None:
-        """Raise what `publish` would if a batch with this header is unroutable, or if a payload of
-        `size` bytes could never fit one of its queues."""
+        """Check in advance that a payload of `size` bytes could be published with this header.
+
+        Raises what `publish` would raise if the batch is unroutable, or if the payload could never
+        fit one of its queues.
+        """
 
     async def consume(
         self,
@@ -262,17 +278,20 @@ class Engine(Protocol):
     ) -> int:
         """Start a consumer; return its number.
 
-        It replaces an older consumer of the same client and name, whose connection may be dead
-        without the broker having noticed.
+        The new consumer replaces an older consumer of the same client and name, whose connection
+        may be dead without the broker having noticed.
 
-        `instance`: identifies a receiver: the same on all of its connections. It shows that a
-          receiver whose connection was lost is alive.
-        `shares`: the consumer leaves part of a batch to later consumers, even while it is the only
-          one.
-        `exclusive`: the consumer has the queue to itself, and an ack timeout ends it. While it or
-          its unacked messages remain, others get `Unavailable`; so does it while others remain.
-          Only for an engine with that guarantee.
-        `kind`: the consumer takes only foreign messages, as this kind prescribes.
+        `instance` identifies a receiver, and is the same on all of its connections. It shows that a
+        receiver whose connection was lost is still alive.
+
+        With `shares`, the consumer leaves part of a batch for later consumers, even while it is the
+        only one.
+
+        With `exclusive`, the consumer has the queue to itself, and an ack timeout ends it. Other
+        consumers get `Unavailable` while it or its unacked messages remain, and it gets
+        `Unavailable` while others remain. This needs an engine with the guarantee `exclusive`.
+
+        If `kind` is given, the consumer takes only foreign messages, by that kind's rules.
         """
 
     def add_credit(self, consumer: int, messages: int) -> None: ...
@@ -292,13 +311,17 @@ class Engine(Protocol):
         messages: int,
         kind: MessageKind | None = None,
     ) -> list[Delivery]:
-        """Deliver the oldest batches until they hold `messages`; `kind` as for `consume`."""
+        """Deliver the oldest batches, up to about `messages` messages.
+
+        For `kind`, see `consume`.
+        """
 
     async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
-        """Return a chunk, by its number from 1, of an unacked manifest's payload.
+        """Return a chunk of an unacked manifest's payload. Chunks are numbered from 1.
 
         `tag` is the manifest's delivery, whose ack timeout starts again. Raises
-        `PreconditionFailed` if that is not unacked any more, `NotFound` if there is no such chunk.
+        `PreconditionFailed` if that delivery is settled or has timed out, `NotFound` if there is no
+        such chunk.
         """
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
@@ -309,9 +332,10 @@ class Engine(Protocol):
         """
 
     def ack(self, owner: object, tag: int, bits: Bitmap | None) -> Awaitable[None]:
-        """Acknowledge messages of a delivery; with `bits` None, all that are unsettled.
+        """Acknowledge the messages `bits` of a delivery, or all unsettled ones if `bits` is None.
 
-        Messages that are settled already are no error. The awaitable ends when the ack is durable.
+        It is no error if some messages are settled already. The awaitable ends when the ack is
+        durable.
         """
 
     def nack(
@@ -339,19 +363,22 @@ class Engine(Protocol):
     def release(self, owner: object, *, lost: bool = False) -> None:
         """End a connection's consumers and return its unacked messages to their queues.
 
-        `lost`: the connection broke, which counts as a consumer crash. After several crashes a
-        message is delivered in isolation, and dead-lettered if it still crashes its consumers.
+        `lost` says that the connection broke, which counts as a consumer crash. After several
+        crashes a message is delivered in isolation, and dead-lettered if it still crashes its
+        consumers.
         """
 
     async def purge(self, queue: str) -> int: ...
     def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
-        """Peek without reading from disk; receivers and exchange are left out."""
+        """Peek without reading from disk. The headers then lack the receivers and the exchange."""
 
     async def peek(
         self, queue: str, *, batches: int, offset: int = 0, pos: int = 0
     ) -> list[Peeked]:
-        """Return the batches after the first `offset`. An engine that can find a `Peeked.pos`
-        begins at `pos` instead, unless that is 0."""
+        """Describe up to `batches` batches, after skipping the first `offset`.
+
+        If `pos` is not 0 and the engine supports `Peeked.pos`, the list begins at `pos` instead.
+        """
 
     async def redrive(
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
@@ -362,10 +389,12 @@ class Engine(Protocol):
         """
 
     async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, Sealed]:
-        """Return the batch that has a dead letter, which stays; its bytes are empty if damaged.
+        """Return the batch that contains a dead letter, without removing it.
 
-        `broker_id`: the batch's id plus the message's index. Of several dead letters with this id,
-        the oldest is meant. Raises `NotFound` if there is none, or it is unacked.
+        The returned bytes are empty if they are damaged.
+
+        `broker_id` is the batch's id plus the message's index. Of several dead letters with this
+        id, the oldest is meant. Raises `NotFound` if there is none, or it is unacked.
         """
 
     async def redrive_dead(
@@ -377,7 +406,7 @@ class Engine(Protocol):
         """Delete one dead letter; see `read_dead`."""
 
     def resume(self, sink: EngineSink) -> None:
-        """Go on delivering: the buffer of the sink's connection has drained."""
+        """Resume deliveries, because the buffer of the sink's connection has drained."""
 
     def on_low_water(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, soon after `pending_bytes` has halved."""
@@ -391,11 +420,12 @@ class Engine(Protocol):
         """Call `callback` with ``(event, batch_id, messages, at_ms)``, for the catalog's metadata.
 
         Events are ``published`` (once for a batch), ``delivered``, ``acked`` and ``dead`` (for each
-        queue that holds the batch). `published`: false if the callback ignores the first one.
+        queue that holds the batch). Pass
+        ``published=False`` if the callback doesn't need the ``published`` events.
         """
 
     def tell_servers(self, group: str) -> None:
-        """Notify the other servers of these queues that a group has changed, if there are any."""
+        """Notify any other servers that share these queues that a group has changed."""
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:
         """Call `callback` with the name of a group that has changed at another server.
@@ -406,7 +436,8 @@ class Engine(Protocol):
     def on_loss(self, callback: Callable[[str], None]) -> None:
         """Call `callback` with a new id whenever a queue has lost its messages.
 
-        All servers get the same id. `start` reports the last earlier loss.
+        All servers get the same id. During `start`, the callback gets the id of the most recent
+        earlier loss.
         """
 
     def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
@@ -429,7 +460,7 @@ class Engine(Protocol):
         """Return the id of the started engine's journal; empty if it has none."""
 
     def disk(self) -> Disk | None:
-        """Return the disk's present state, waiting for the disk; None if unknown."""
+        """Return the disk's size and free space, or None if unknown. This call may block."""
 
     def stats(self) -> dict[str, int | float | str]:
         """Return counters for the status, as a flat dict."""

@@ -41,7 +41,7 @@ def state_of(queue: Queue, times: Times) -> QueueState:
 def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueState:
     """Return the state of a queue that is split into one part for each consuming client.
 
-    `unconsumed`: messages wait elsewhere, and nobody consumes the queue.
+    `unconsumed` says that messages are waiting elsewhere, and nobody consumes the queue.
     """
     found = [state_of(each, times) for each in parts]
     consumers = [consumer for each in found for consumer in each.consumers]
@@ -59,11 +59,11 @@ def sum_of(
     consumers: int,
     since_ms: int = 0,
 ) -> QueueInfo:
-    """Return the counts of a queue that is partly elsewhere.
+    """Return the counts of a queue whose messages are only partly at this server.
 
-    `here`: the parts that are at this server; `waiting`: batches that are elsewhere; `arriving`:
-    messages of another engine; `consumers`: those of other servers; `since_ms`: when the first of
-    the batches that are elsewhere arrived, or 0.
+    `here` are the parts at this server. `waiting` is the number of batches elsewhere, and
+    `since_ms` is when the first of them arrived, or 0. `arriving` is the number of messages still
+    to come from another engine, and `consumers` the number of consumers at other servers.
     """
     return QueueInfo(
         spec=spec,
@@ -103,9 +103,10 @@ def _held_up_by(queue: Queue) -> str:
 
 
 def _why_waiting(queue: Queue) -> str:
-    """Return the first reason that applies; empty if none does.
+    """Return the first reason why a queue's messages are waiting, or an empty string.
 
-    A dead-letter queue without consumers is no reason either, nor is one with chunks of a payload.
+    Dead-letter queues and payload queues normally have no consumers, so that is not reported for
+    them.
     """
     consumers = list(queue.consumers)
     if not consumers:
@@ -133,11 +134,11 @@ def _why_parked(queue: Queue) -> str:
 
 
 def peeked(entry: QueueEntry, sealed: Sealed | None, pos: int = 0) -> Peeked:
-    """Describe an entry; without its bytes, by what the broker itself knows."""
+    """Describe an entry. If `sealed` is None, use only what the broker has in memory."""
     batch = entry.batch
     return Peeked(
         batch_id=batch.batch_id,
-        # A foreign message has no header of its own; the server makes one from data known here too.
+        # A foreign message has no header of its own, so one is built from the broker's metadata.
         header=_known(entry) if sealed is None or batch.foreign else read_header(sealed),
         live=entry.live,
         size=batch.size,

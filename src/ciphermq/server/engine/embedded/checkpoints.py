@@ -1,12 +1,12 @@
 """Checkpoints on the disk: a start loads the last one, and replays only what came after it.
 
-The file `checkpoint` is a cache like the pages that it names: whatever is wrong with any of them,
-the start ignores it, says why in the log, and reads the whole journal. Its format::
+The file `checkpoint` is a cache like the pages that it names: if anything is wrong with it or with
+one of them, the start ignores the checkpoint, logs why, and reads the whole journal. Its format::
 
     8s "CMQCHKP1" | u32 crc of the rest | msgpack: mark in the journal, state of the broker
 
-It is written beside the old one, synced and renamed, after the pages were synced. So there is
-always a whole one, whenever the broker is killed.
+A new checkpoint is written beside the old one, synced and renamed, after the pages were synced. So
+a complete checkpoint remains, whenever the broker is killed.
 """
 
 from __future__ import annotations
@@ -34,13 +34,17 @@ _HEAD: Final = len(_MAGIC) + 4
 _NAME: Final = CHECKPOINT
 _NEW: Final = "checkpoint.tmp"
 _STOP_FRACTION: Final = 8
-"""A stopping broker makes a checkpoint after an eighth of the usual number of records: fewer are
-replayed as quickly."""
+"""A stopping broker makes a checkpoint if at least an eighth of the usual number of records was
+written since the last one. Replaying fewer records is as quick as making a checkpoint.
+"""
 _START_FACTOR: Final = 16
-"""After a start that has read this many times the usual number of records, the broker makes a
-checkpoint before it serves. That takes a twentieth of the start's time."""
+"""If a start has replayed this many times the usual number of records, the broker makes a
+checkpoint before it serves clients. That adds a twentieth to the start's time.
+"""
 _GATHERED: Final = 32
-"""Pages that are moved out of nearly empty files for each checkpoint: some milliseconds."""
+"""Maximum pages that each checkpoint moves out of nearly empty files. Moving them takes a few
+milliseconds.
+"""
 
 _log = get_logger("engine")
 
@@ -62,7 +66,7 @@ _decode: Final = msgspec.msgpack.Decoder(Checkpoint).decode
 
 
 class CheckpointFile:
-    """The checkpoint in the directory of the pages."""
+    """The checkpoint file, which is in the same directory as the pages."""
 
     def __init__(self, files: Files, pages: PageFiles) -> None:
         self._files = files
@@ -70,9 +74,9 @@ class CheckpointFile:
         self._directory = pages.directory
 
     def load(self) -> Checkpoint | str | None:
-        """Return the checkpoint if its pages are whole; otherwise why it can't be used.
+        """Return the checkpoint if it and its pages are intact, or else a text that says why not.
 
-        None: there is none.
+        Returns None if there is no checkpoint.
         """
         directory = self._directory
         if directory.name not in self._files.names(directory.parent):
@@ -98,7 +102,7 @@ class CheckpointFile:
         return self._pages.check(found.refs()) or found
 
     def write(self, checkpoint: Checkpoint) -> None:
-        """Replace the checkpoint, durably; raise `OSError` if that fails, and keep the old one."""
+        """Replace the checkpoint durably. On failure, raise `OSError` and keep the old one."""
         files, directory = self._files, self._directory
         if directory.name not in files.names(directory.parent):
             files.make_directory(directory)
@@ -128,7 +132,7 @@ class CheckpointFile:
 
 
 class Checkpointer:
-    """Makes a checkpoint now and then while the broker runs, and at its end."""
+    """Makes a checkpoint from time to time while the broker runs, and when it stops."""
 
     def __init__(
         self,
@@ -142,7 +146,7 @@ class Checkpointer:
         last_lsn: Callable[[], int],
         since: int,
     ) -> None:
-        """`every`: how many records make a checkpoint worth its time."""
+        """Create the checkpointer. `every` is the usual number of records between checkpoints."""
         self._broker = broker
         self._journal = journal
         self._pages = pages
@@ -151,7 +155,7 @@ class Checkpointer:
         self._synced = synced
         self._last_lsn = last_lsn
         self.since = since
-        """The record of the last checkpoint."""
+        """The lsn at which the last checkpoint was made."""
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
         self.made = 0
@@ -160,8 +164,9 @@ class Checkpointer:
     async def begin(self) -> None:
         """Make a checkpoint before serving clients, if the start had to replay many records.
 
-        All pages are new then, and syncing them would delay the first publishes for seconds. And
-        if the broker is killed soon, the next start need not read all that again.
+        After a long replay all pages are new, and syncing them later would delay the first
+        publishes for seconds. Also, if the broker is killed soon, the next start need not replay
+        all of that again.
         """
         if self._last_lsn() - self.since >= _START_FACTOR * self._every:
             await self._run()
@@ -170,12 +175,13 @@ class Checkpointer:
         """Begin a checkpoint if enough was written since the last one."""
         if self._task is not None or self._stopped:
             return
-        # What is not in pages takes some microseconds each time, as much as replaying a record.
+        # Saving a batch that is in memory costs about as much as replaying a record. So wait until
+        # there are at least as many new records as such batches.
         if self._last_lsn() - self.since >= max(self._every, len(self._broker.state.batches)):
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
-        """Finish a running checkpoint, or make a last one if that spares the next start much."""
+        """Finish a running checkpoint, and make a last one if that speeds up the next start."""
         self._stopped = True
         if self._task is not None:
             await asyncio.wait([self._task])

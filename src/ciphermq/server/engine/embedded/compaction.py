@@ -4,13 +4,13 @@ It works in small steps and waits until each is durable, so that publishes and d
 meanwhile and get their share of the disk. A batch that is acked during its copying is either not
 copied, or its ack comes after the copy in the log, where a replay finds it.
 
-On a full disk the copies take the journal's reserve. Compaction pauses whenever they would use it
-up, since the broker would stop then, and nobody could consume or purge.
+On a full disk the copies use the journal's reserve. Compaction pauses whenever they would use it
+up, because the broker would then stop, and nobody could consume or purge.
 
-Batches in pages are copied a page at a time, and go into a new page then.
+Batches in pages are copied one page at a time, and then go into a new page.
 
-A batch whose bytes are damaged can't be copied, but the rest of its data is. So the loss stays
-visible among the dead letters, with sender and id. It is also logged and counted.
+If a batch's bytes are damaged, only its metadata is copied. So the loss stays visible among the
+dead letters, with the sender and the id. It is also logged and counted.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ _STEP_BATCHES: Final = 256
 _STEP_BYTES: Final = limits.MIB
 _STEP_SLICES: Final = 16
 _DEDUP_BYTES: Final = 40
-"""What a batch takes in a DEDUP record: id and fingerprint, and a share of its sender's name."""
+"""The bytes that a batch takes in a DEDUP record: its id and fingerprint, and a share of its
+sender's name.
+"""
 
 _log = get_logger("engine")
 
@@ -64,7 +66,7 @@ class Segments:
         self._live[location.segment] += 1
 
     def changed(self, segment: int, batches: int, size: int) -> None:
-        """Change how many batches, and how many bytes, are live in a segment."""
+        """Add `batches` and `size`, which may be negative, to the live counts of a segment."""
         self._live[segment] += batches
         self._journal.count_live(segment, batches, size)
 
@@ -74,11 +76,11 @@ class Segments:
         self._journal.release(location)
 
     def lost(self, seq: int, lsn: int) -> None:
-        """Note that only the record `lsn` is left of a batch, because its bytes were damaged."""
+        """Note that a batch's bytes were damaged, so that only its record `lsn` is left."""
         self._lost[seq] = lsn
 
     def finished(self, seq: int, location: Location | None) -> None:
-        """Note that a batch is no longer needed. `location` is that of its bytes, if it has any."""
+        """Note that a batch is no longer needed. `location` is where its bytes are, if anywhere."""
         if location is not None:
             self.freed(location)
         elif self._lost:
@@ -91,11 +93,11 @@ class Segments:
     def batches_in(
         self, segment: int, end: int, batches: Iterator[StoredBatch], *, paged: int = 0
     ) -> list[int]:
-        """Return the seqs of the batches that a segment holds, without the `paged` ones in pages.
+        """Return the seqs of a segment's batches that are in memory. `paged` more are in pages.
 
-        These are batches that have their bytes in the segment, and damaged ones whose last record
-        is before `end`. Batches are in the order of the log, where the oldest segment comes first,
-        so the search is short.
+        The result includes the batches that have their bytes in the segment, and damaged ones whose
+        last record is before `end`. Batches are in the order of the log, where the oldest segment
+        comes first, so the search is short.
         """
         found = [seq for seq, lsn in self._lost.items() if lsn < end]
         left = self._live[segment] - paged + len(found)
@@ -144,12 +146,13 @@ class Compactor:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def _due(self) -> int | None:
-        """Return the segment to drop now."""
+        """Return the segment that should be dropped now, or None."""
         journal = self._journal
         journal.rotate_if_due()
         segment = journal.oldest_due()
         if segment is not None and journal.full:
-            # If the ids of recent batches don't fit, wait until they leave the dedup window.
+            # The disk is full. If the dedup entries that would have to be copied don't fit, wait
+            # until they have left the dedup window.
             end = self._segments.end_of_oldest(self._last_lsn())
             recent = sum(slice_.count for slice_ in self._broker.state.dedup.before(end))
             if recent * _DEDUP_BYTES > journal.available:
@@ -197,7 +200,8 @@ class Compactor:
     async def _copy_some(self, segment: int, end: int) -> bool:
         """Copy all batches of a segment that are in memory, or those of one page.
 
-        Returns whether there were any: a page may have been read meanwhile.
+        Returns whether there were any. The caller repeats until there are none, because a page may
+        have been read into memory in the meantime.
         """
         state = self._broker.state
         paged, page = (0, None) if state.pager is None else state.pager.in_segment(segment)
@@ -228,7 +232,8 @@ class Compactor:
                 size += batch.size
         await asyncio.gather(*(future for _, future in reading), return_exceptions=True)
         for batch, future in reading:
-            # The batch was acked while it was read, or was copied by an interrupted step.
+            # Skip a batch that was acked while it was read, or that an interrupted step has already
+            # copied.
             if self._broker.state.batches.get(batch.seq) is not batch or (
                 segment_of(batch.place) not in (segment, 0)
             ):

@@ -9,8 +9,9 @@ from typing import Final
 from ciphermq._common.telemetry import get_logger
 
 _STEADY: Final = 10.0
-"""Seconds without a refusal after which the disk counts as free again. On a disk that is nearly
-full, some writes succeed and others don't."""
+"""Seconds without a refusal after which the disk counts as free again. One successful write is not
+enough, because on a nearly full disk some writes succeed and others don't.
+"""
 
 _log = get_logger("engine")
 
@@ -54,7 +55,7 @@ class DiskSpaceLog:
         self._refused = 0
 
     def stop(self) -> None:
-        """Cancel the message that the disk has space again."""
+        """Cancel the pending log line that the disk has space again."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

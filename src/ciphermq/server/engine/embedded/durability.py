@@ -1,4 +1,4 @@
-"""Callers that wait until their records are on disk.
+"""The futures of callers that wait until their records are on disk.
 
 Records become durable in order, a group at a time. So one deque holds all waiters, and a group is
 confirmed by taking waiters from its front: no look-ups, no tasks.
@@ -20,9 +20,11 @@ class Waiter(msgspec.Struct, frozen=True):
     """A future that is completed once a record is durable."""
 
     lsn: int
-    """The record."""
+    """The lsn of the record to wait for."""
     seq: int
-    """The batch whose refusal also refuses this waiter; 0: none."""
+    """The seq of the batch that this waiter belongs to, or 0. If that batch is refused, the future
+    fails.
+    """
     future: asyncio.Future[Any]
     result: Any
 
@@ -53,17 +55,17 @@ class DurabilityWaiters:
             future.set_result(result)
         else:
             waiting = self._waiting
-            # Records are numbered in the order of the calls, but a duplicate waits for an older
-            # record.
+            # Keep the deque sorted. Waiters normally arrive in lsn order, but a duplicate waits for
+            # an older record, so it waits as long as the last waiter.
             if waiting and waiting[-1].lsn > lsn:
                 lsn = waiting[-1].lsn
             waiting.append(Waiter(lsn, seq, future, result))
         return future
 
     def group_durable(self, last: int) -> int:
-        """Complete the futures of all records up to `last`: they are on disk, except refused ones.
+        """Complete the futures of all records up to `last`, which are on disk or were refused.
 
-        Returns `durable`.
+        Returns the new value of `durable`.
         """
         self.durable = max(self.durable, last)
         if self._refused:
@@ -79,9 +81,9 @@ class DurabilityWaiters:
         return durable
 
     def group_refused(self, lsns: Collection[int], error: Callable[[], Exception]) -> int:
-        """Fail the futures of these records, all of batches, which were not written.
+        """Fail the futures of the batch records `lsns`, which were not written.
 
-        Returns `durable`.
+        Returns the new value of `durable`.
         """
         refused = frozenset(lsns)
         self._refused |= refused
@@ -93,8 +95,8 @@ class DurabilityWaiters:
     def fail(self, error: Callable[[], Exception]) -> None:
         """Fail all futures, because nothing will become durable any more.
 
-        A batch fails with `JournalFailed`. A refusal would tell its sender that it was not stored,
-        but the next start may find its record.
+        A batch's future fails with `JournalFailed`, not with a refusal. A refusal would tell the
+        sender that the batch was not stored, but the next start may still find its record.
         """
         waiting, self._waiting = self._waiting, deque()
         for waiter in waiting:

@@ -63,12 +63,14 @@ from ciphermq.server.engine.queue_state import peeked, state_of
 from ciphermq.server.journal.disk import remote_file_system
 
 CHECKPOINT_RECORDS: Final = 65_536  # limit
-"""Records of the journal between two checkpoints. A start replays them in about half a second."""
+"""The number of journal records between two checkpoints. A start replays that many in about half a
+second.
+"""
 
 
 _REDRIVE_STEP: Final = 256
 _MIN_FREE: Final = limits.MIB
-"""If less of the disk is free, it counts as full, because the next batches won't fit."""
+"""With fewer free bytes than this, the disk counts as full, because the next batches won't fit."""
 _EARLY_CHUNKS: Final = 4
 _GUARANTEES: Final = Guarantees(
     partial_ack=True,
@@ -106,7 +108,10 @@ class EmbeddedEngine:
         options: EmbeddedOptions | None = None,
         clock: BrokerClock | Callable[[], int] | None = None,
     ) -> None:
-        """`clock` may be a plain function, which then serves as all three clocks."""
+        """Create the engine without starting it.
+
+        If `clock` is a plain function, it serves as all three sources of a `BrokerClock`.
+        """
         self._options = options or EmbeddedOptions()
         self.clock = BrokerClock(clock, clock, clock) if callable(clock) else clock or BrokerClock()
         self._clock = self.clock.steady
@@ -125,7 +130,7 @@ class EmbeddedEngine:
 
     @property
     def guarantees(self) -> Guarantees:
-        """All guarantees that the interface names."""
+        """The engine's guarantees, which are all of those in `Guarantees`."""
         return _GUARANTEES
 
     async def start(self) -> None:
@@ -196,8 +201,8 @@ class EmbeddedEngine:
         await self._loop.run_in_executor(None, self._payloads.close)
         await self._checkpointer.stop()
         self._store.stop_waiting()
-        # The journal posts its last callbacks before `close` returns, so they run before `stop`
-        # goes on.
+        # The journal posts its last callbacks to the event loop before `close` returns. So they
+        # have run by the time this await ends.
         await self._loop.run_in_executor(None, self._store.journal.close)
         await self._loop.run_in_executor(None, self._store.pages.close)
         self._store.waiters.fail(self._store.unavailable)
@@ -222,7 +227,11 @@ class EmbeddedEngine:
         return store.waiters.wait(self._loop, store.last_lsn)
 
     def _after_group(self, more: bool) -> None:
-        """Do what may be possible now; `more`: the group had other records than new batches."""
+        """Resume publishers, and start compaction, checkpoints and deliveries as needed.
+
+        Called after each group of records. `more` is true if the group contained anything other
+        than new batches.
+        """
         if self._low_water:
             pending = self.pending_bytes
             ready = [callback for bound, callback in self._low_water if pending <= bound]
@@ -230,7 +239,7 @@ class EmbeddedEngine:
             for callback in ready:
                 callback()
         if self._running:
-            if more:  # new batches are live, and leave nothing to compact
+            if more:  # new batches alone leave nothing to compact
                 self._compactor.consider()
             if self._store.last_lsn - self._checkpointer.since >= self._options.checkpoint:
                 self._checkpointer.consider()
@@ -313,14 +322,15 @@ class EmbeddedEngine:
         return 0 if queue is None else ages.oldest_message_ms(queue)
 
     async def oldest_sealed(self, names: list[str], since_ms: int) -> list[OldestSealed]:
-        """Return each queue's earliest sealing time, which is incomplete only during a move."""
+        """Return each queue's earliest sealing time. It is marked incomplete during a move."""
         state = self._broker.state
         queues = filter(None, map(state.queues.get, names))
         for page in [page for queue in queues for page in queue.sealed.pages]:
             if state.pager is not None and page.sealing_span is None:
                 state.pager.sealing_span(page)
                 await asyncio.sleep(0)
-        # All queues in one step, or a batch that is redriven meanwhile could be missed in both.
+        # Read all queues without an await in between. Otherwise a batch that is redriven from one
+        # queue to another could be missed in both.
         return [
             OldestSealed(
                 0 if queue is None else ages.oldest_sealed_ms(state, queue, since_ms),
@@ -334,7 +344,7 @@ class EmbeddedEngine:
         return self._broker.topology.queues()
 
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return nothing: `queues` lists the chunk queues, too."""
+        """Return an empty list, because `queues` already includes the chunk queues."""
         return []
 
     def exchange(self, name: str) -> ExchangeSpec | None:
@@ -354,7 +364,8 @@ class EmbeddedEngine:
     def publish(self, publish: PublishRequest) -> Awaitable[Published]:
         """Store a batch; the result comes when it is durable in all its queues.
 
-        If one queue refuses the batch, none takes it. After `JournalFailed` it may be stored.
+        If one queue refuses the batch, none takes it. After `JournalFailed`, the batch may or may
+        not have been stored.
         """
         if self.arrivals.expected and self.arrivals:
             return self._loop.create_task(self._publish_later(publish))
@@ -383,7 +394,8 @@ class EmbeddedEngine:
         else:
             self._published += 1
             payload = parse_queue(header.routing_key)
-            # Most chunks are read much later, and would evict batches that are read at once.
+            # Cache only a payload's first chunks. The others are read much later, and would evict
+            # batches that are read at once.
             if payload is None or _is_early(payload[1], header.batch_id):
                 self._payloads.keep(seq, sealed)
         stored = store.waiters.wait(self._loop, lsn, seq=seq, result=Published(duplicate, queues))
@@ -439,20 +451,20 @@ class EmbeddedEngine:
             self._dispatch.wake()
 
     def take_credit(self, consumer: int, messages: int) -> bool:
-        """Use the consumer's credit for messages that are in no queue; false if it has none."""
+        """Take a consumer's credit for transient messages; return False if it has none."""
         return self._dispatch.take_credit(consumer, messages)
 
     def resume(self, sink: EngineSink) -> None:
-        """Go on delivering: the buffer of the sink's connection has drained."""
+        """Resume deliveries, because the buffer of the sink's connection has drained."""
         self._dispatch.resume(sink.owner)
 
     async def cancel(self, consumer: int, *, release: bool = False) -> None:
         """Stop delivering to a consumer. Deliveries that were not sent yet become ready again."""
         self._dispatch.cancel(consumer, release=release)
-        self._store.write_acks()  # a receiver that is closed waits for them
+        self._store.write_acks()  # a closing receiver waits for its acks to be confirmed
 
     def release(self, owner: object, *, lost: bool = False) -> None:
-        """End a connection's consumers and deliveries; `lost`: the connection broke."""
+        """End a connection's consumers and deliveries. `lost` says that the connection broke."""
         try:
             self._broker.release(owner, self._clock(), lost=lost and self._running)
         except Unavailable:
@@ -469,7 +481,7 @@ class EmbeddedEngine:
         messages: int,
         kind: MessageKind | None = None,
     ) -> list[Delivery]:
-        """Deliver the oldest batches until they hold `messages` or none is left."""
+        """Deliver the oldest batches until they contain `messages` messages, or none is left."""
         return await self._dispatch.fetch(queue, owner=owner, messages=messages, kind=kind)
 
     async def check_route(self, header: Header, size: int) -> None:
@@ -540,7 +552,7 @@ class EmbeddedEngine:
         return removed
 
     def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
-        """Return the oldest batches with what the broker knows without reading their bytes."""
+        """Describe the oldest batches from memory, without reading their bytes."""
         return [peeked(entry, None) for entry in self._broker.peek(queue, batches, offset)]
 
     async def peek(
@@ -568,7 +580,7 @@ class EmbeddedEngine:
         return work.moved
 
     async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, Sealed]:
-        """Return the batch that has a dead letter, read from memory or disk."""
+        """Return the batch that contains the dead letter `broker_id`, with its bytes."""
         self.arrivals.require(queue)
         entry, bit = self._broker.dead_letters.find(queue, broker_id)
         loading = self._payloads.load(entry.batch)
@@ -614,13 +626,13 @@ class EmbeddedEngine:
             self._on_published.append(callback)
 
     def tell_servers(self, group: str) -> None:
-        """Do nothing: no other server has these queues."""
+        """Do nothing, because no other server shares these queues."""
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:
-        """Do nothing: no other server has these queues."""
+        """Do nothing, because no other server shares these queues."""
 
     def on_loss(self, callback: Callable[[str], None]) -> None:
-        """Do nothing: a journal that has lost data has another id."""
+        """Do nothing: a single broker's loss of data shows in its store id at the next start."""
 
     def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
         """Let dead letters go only into the queues that `guard` allows."""
@@ -636,7 +648,7 @@ class EmbeddedEngine:
         return self._store.journal.sync_times
 
     def unavailable(self) -> str | None:
-        """Return None: a journal that fails stops the server."""
+        """Return None, because a failed journal stops the whole server."""
         return None
 
     def journal_id(self) -> str:
@@ -654,7 +666,7 @@ class EmbeddedEngine:
         return Disk(found.f_blocks * block, found.f_bavail * block, needed)
 
     def stats(self) -> dict[str, int | float | str]:
-        """Return totals since the start, present counts, and the journal's counters, prefixed."""
+        """Return totals, current counts, and the journal's counters prefixed with ``journal_``."""
         store, payloads, dispatch = self._store, self._payloads, self._dispatch
         found: dict[str, int | float | str] = {
             "published_batches": self._published,
@@ -681,9 +693,9 @@ class EmbeddedEngine:
 
 
 def _is_early(payload: int, batch_id: bytes) -> bool:
-    """Whether a chunk is among the first few.
+    """Whether a chunk is among the first `_EARLY_CHUNKS` of its payload.
 
-    A payload with no more chunks than that is read soon.
+    These chunks are worth caching, because a payload that has no more is read soon.
     """
     return number_of(payload, int.from_bytes(batch_id, "big")) <= _EARLY_CHUNKS
 

@@ -29,7 +29,7 @@ def _batch_ids(files: Files, directory: Path, checkpoint: Checkpoint | None) -> 
     first = since = 0
     if checkpoint is not None:
         first, since = checkpoint.mark.first, checkpoint.mark.lsn
-        # Its pages need no check: they hold only sealed batches.
+        # The checkpoint's pages need no check, because pages hold only sealed batches.
         for batch in unpack_batches(checkpoint.state):
             yield decode_copy(batch.copy).batch_id
     # Damaged bytes and records of another version are left to the replay, which reports them.

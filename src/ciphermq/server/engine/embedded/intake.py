@@ -17,7 +17,7 @@ class MovedBatch(NamedTuple):
     """A batch in a queue of the other engine."""
 
     fields: tuple[int, str, str, int, int, int]
-    """The fields of a `StoredBatch` after its seq."""
+    """The fields of a `StoredBatch`, without its seq."""
     live: Bitmap
     """The messages that are still in the queue."""
     history: DeliveryHistory | None
@@ -37,7 +37,11 @@ class JournalIntake:
         now: Callable[[], int],
         wake: Callable[[], None],
     ) -> None:
-        """`copies`: the store's, to note which record contains which batch; `wake`: deliver."""
+        """Create the intake.
+
+        `copies` is `JournalStore.copies`, in which the intake notes which record contains which
+        batch. `wake` triggers deliveries.
+        """
         self._broker = broker
         self._copies = copies
         self._synced = synced
@@ -94,7 +98,7 @@ class JournalIntake:
         self._wake()
 
     def _remember(self, batch: StoredBatch, sealed: Sealed) -> None:
-        """Deduplicate a recent batch here too: its sender may resend it for lack of a confirm."""
+        """Add a recent batch to the dedup table, since its sender may resend it if unconfirmed."""
         state, now = self._broker.state, self._now()
         if state.times.of_day(now) - batch.published_ms > state.bounds.dedup_window_ms:
             return

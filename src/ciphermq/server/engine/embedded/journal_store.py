@@ -51,27 +51,31 @@ from ciphermq.server.journal import Files, Journal, Location, OsFiles, RecoveryR
 from ciphermq.server.journal.marks import CACHE, Mark, beginnings, misfit
 
 ACK_WAIT: Final = 0.01  # limit
-"""How long the broker defers an ack to write it together with a new batch: longer than large
-batches take to follow each other.
+"""Seconds for which the broker defers an ack, in order to write it together with a new batch. This
+is longer than the usual gap between large batches.
 
 A sync for each ack would delay the batches. Acks that a receiver waits for are written at once:
-when it is closed, or if `MessageKind.acks_linger` is false.
+when the receiver closes, or if `MessageKind.acks_linger` is false.
 """
 
 PAGE_FILE: Final = 64 * limits.MIB  # limit
-"""A file with pages, about a thousand. It can be deleted when none of them is needed any more."""
+"""The size of a page file, which holds about a thousand pages. A file can be deleted when none of
+its pages is needed any more.
+"""
 
 
 _CARRIED: Final = frozenset({RecordKind.COPY, RecordKind.DEDUP})
 """The records that compaction writes."""
 _PROBE_EVERY: Final = 1.0
-"""Seconds between two looks at the disk: space is freed and taken without any record, too."""
+"""Seconds between two checks of the disk's free space, which other programs can change even when
+nothing is written here.
+"""
 
 _log = get_logger("engine")
 
 
 class SpaceLender:
-    """Lets the catalog, which is made before the journal, use the journal's reserve."""
+    """Lets the catalog borrow from the journal's reserve, although the catalog is created first."""
 
     def __init__(self) -> None:
         self.journal: Journal | None = None
@@ -89,7 +93,7 @@ class StoreOptions(msgspec.Struct, frozen=True):
     max_group: int = limits.MAX_GROUP
     page_file: int = PAGE_FILE
     files: Files | None = None
-    """File operations; None: the operating system's."""
+    """The file operations to use, or None for the operating system's."""
     lender: SpaceLender | None = None
 
 
@@ -108,13 +112,17 @@ class JournalStore:
             options.lender.journal = self.journal
         self.waiters = DurabilityWaiters()
         self.copies: dict[int, int] = {}
-        """The seqs of batches whose copies by compaction are not durable yet, by the copy's lsn."""
+        """The batches that compaction has copied and whose copy is not durable yet: the copy's lsn
+        maps to the batch's seq.
+        """
         self.segments = Segments(self.journal)
         files = options.files or OsFiles()
         self.pages = PageFiles(files, directory / CACHE, self.segments, options.page_file)
         self.checkpoint = CheckpointFile(files, self.pages)
         self.resumed = 0
-        """The record from which the start went on; 0: it read the whole journal."""
+        """The lsn of the checkpoint that the start resumed from, or 0 if it read the whole
+        journal.
+        """
         self._files = files
         self._directory = directory
         self.last_lsn = 0
@@ -131,7 +139,7 @@ class JournalStore:
         self._broker: Broker
         self._payloads: PayloadCache | None = None
         self._acks_wait = False
-        """Whether acks wait for other records, until `write_acks`."""
+        """Whether acks are deferred until another record is appended or `write_acks` is called."""
         self._ack_timer: asyncio.TimerHandle | None = None
         self._probe_timer: asyncio.TimerHandle | None = None
         self._after_group: Callable[[bool], None]
@@ -142,8 +150,8 @@ class JournalStore:
     def recover(self, broker: Broker, paging: PagingOptions | None = None) -> RecoveryReport:
         """Open the journal and restore the broker's state.
 
-        This reads the journal, the whole of it if there is no checkpoint, so it must not run on the
-        event loop's thread.
+        This reads the journal, all of it if there is no checkpoint, so it must not run on the event
+        loop's thread.
         """
         self._broker = broker
         broker.state.use_pages(self.pages, paging or PagingOptions())
@@ -166,7 +174,7 @@ class JournalStore:
         return report
 
     def _load_checkpoint(self) -> Mark | None:
-        """Restore the state of the last checkpoint, if it can be used; return its place."""
+        """Restore the last checkpoint's state and return its mark, or None if it is unusable."""
         found = self.checkpoint.load()
         if isinstance(found, Checkpoint):
             found = misfit(self._files, self._directory, found.mark) or found
@@ -226,8 +234,8 @@ class JournalStore:
             if kind == RecordKind.SNAPSHOT:
                 segments.began(lsn)
             broker.recovery.replay(lsn, kind, meta, 0, 0)
-            # Check this after the replay, because replaying a copy ends the older state of the
-            # batch.
+            # A copy without a payload means that the batch's bytes are lost. Note that only after
+            # the replay, because replaying a copy finishes the batch's older state.
             if kind == RecordKind.COPY and (seq := decode_copy(meta).seq) in broker.state.batches:
                 segments.lost(seq, lsn)
         self.last_lsn = lsn
@@ -242,8 +250,8 @@ class JournalStore:
     ) -> None:
         """Start writing.
 
-        `after_group` is called after each group that was written or refused, with False if that
-        was nothing but new batches.
+        `after_group` is called after each group that was written or refused. Its argument is False
+        if the group contained only new batches.
         """
         self._loop, self._payloads = loop, payloads
         self._after_group, self._on_failure = after_group, on_failure
@@ -260,7 +268,7 @@ class JournalStore:
         self._probe_timer = loop.call_later(_PROBE_EVERY, self._probe)
 
     def _probe(self) -> None:
-        """Act on what the journal last saw of the disk, and have it look again."""
+        """Act on the journal's last check of the free disk space, and ask for another check."""
         self._probe_timer = self._loop.call_later(_PROBE_EVERY, self._probe)
         if self.failure is None:
             self._after_group(True)
@@ -281,8 +289,8 @@ class JournalStore:
     def append(self, kind: int, meta: bytes, payload: Sealed | None = None) -> int:
         """Append a record to the log; raise `Unavailable` if the journal has failed.
 
-        An ack is written together with the next other record, if one comes soon: on its own it
-        would take a sync, for which the next batch would have to wait.
+        An ack is deferred, and written together with the next other record if one comes soon. On
+        its own the ack would need a sync, for which the next batch would have to wait.
         """
         deferred = kind == RecordKind.ACK and self._acks_wait
         try:
@@ -297,7 +305,7 @@ class JournalStore:
         return lsn
 
     def write_acks(self) -> None:
-        """Write the acks that wait for other records."""
+        """Write the deferred acks now."""
         if self._ack_timer is not None:
             self._ack_timer.cancel()
             self._ack_timer = None
@@ -331,7 +339,8 @@ class JournalStore:
         self.space.refused(len(lsns), error)
         self._broker.durable(self.waiters.group_refused(lsns, lambda: NoSpace(str(error))))
         self._after_group(True)
-        # Resume after the publishers have been notified, so that none sends more without knowing.
+        # Resume only after the publishers have been notified of the refusal. Otherwise a
+        # publisher's later batch could overtake the refused one.
         self._loop.call_soon(self._resume, lsns[-1])
 
     def _on_failed(self, error: CipherMQError) -> None:
@@ -349,9 +358,9 @@ class JournalStore:
             self._loop.call_soon(self._on_failure, error)
 
     def _note_places(self, placed: list[tuple[int, Location | None]]) -> bool:
-        """Remember in which segment each payload is, and which one a copy replaces.
+        """Record where each payload is stored, and free the old place of each copied batch.
 
-        Returns whether any record is not a batch with its payload.
+        Returns whether the group contained any record that is neither a batch nor a copy.
         """
         more = False
         segments, copies, batches = self.segments, self.copies, self._broker.state.batches
@@ -370,7 +379,7 @@ class JournalStore:
                 segments.lost(seq, lsn)
             batch = batches.get(seq or lsn)
             if batch is None:
-                # All its messages were settled before it was on disk.
+                # All of the batch's messages were settled before its record reached the disk.
                 segments.finished(seq or lsn, location)
                 continue
             if seq is not None and batch.place:

@@ -1,4 +1,4 @@
-"""What is in a journal, for another engine that takes it over."""
+"""Gives another engine the contents of a journal, so that it can take them over."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ciphermq.server.engine.embedded.payload_cache import PayloadCache
 from ciphermq.server.engine.interface import Sealed
 
 _ALL: Final = 2**63
-"""Above every lsn."""
+"""A number that is higher than every lsn."""
 
 
 class OutgoingQueues:
@@ -50,7 +50,7 @@ class OutgoingQueues:
         return self._broker.topology.bindings()
 
     def published(self) -> tuple[bytes, list[DedupRecord]]:
-        """Return what was published lately, and the key of its fingerprints."""
+        """Return the key of the fingerprints, and the dedup records of recent publishes."""
         state = self._broker.state
         return state.fingerprint_key, [
             state.dedup.record(each) for each in state.dedup.before(_ALL)
@@ -71,7 +71,7 @@ class OutgoingQueues:
         return len(self._broker.state.payloads.chunks(queue))
 
     def load_chunk(self, queue: str, number: int) -> Awaitable[Sealed]:
-        """Return a chunk's bytes, by its number from 1; the awaitable raises `PayloadDamaged`."""
+        """Load a chunk's bytes, counting from 1. The awaitable may raise `PayloadDamaged`."""
         return self._payloads.load(self._broker.state.payloads.chunks(queue)[number - 1])
 
     def payload_queue(self, entry: QueueEntry) -> str | None:
@@ -87,7 +87,7 @@ class OutgoingQueues:
         return self._broker.state.payloads.has_manifest(queue)
 
     def remove_payload(self, queue: str) -> None:
-        """Remove a payload that the other engine has."""
+        """Remove a payload, because the other engine has it now."""
         if queue in self._broker.state.queues:
             self._broker.topology.delete_queue(queue, if_empty=False, if_unused=False)
 
@@ -124,15 +124,15 @@ class OutgoingQueues:
         return found
 
     def load(self, entry: QueueEntry) -> Awaitable[Sealed]:
-        """Return a batch's bytes; the awaitable raises `PayloadDamaged`."""
+        """Load a batch's bytes. The awaitable may raise `PayloadDamaged`."""
         return self._payloads.load(entry.batch)
 
     def moved(self, entry: QueueEntry) -> None:
-        """Remove a batch that the other engine has."""
+        """Remove a batch, because the other engine has it now."""
         self._broker.moved(entry)
 
     def keep(self, entry: QueueEntry) -> None:
-        """Leave a batch here for good: it can't move."""
+        """Leave a batch in this engine, because the other engine can't take it."""
         self._broker.keep(entry)
         self._count_kept(entry.queue.spec.name, entry.live.bit_count())
 

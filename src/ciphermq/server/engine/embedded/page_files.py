@@ -1,12 +1,13 @@
 """The files with pages: waiting batches that left memory, and slices of the dedup window.
 
-They are a cache. Everything in them follows from the journal, so nothing waits until they are on
-the disk, and a start that finds them incomplete makes them anew. They are synced only before a
-checkpoint names them.
+The files are a cache. Everything in them can be rebuilt from the journal, so nothing waits for them
+to reach the disk, and a start that finds them incomplete recreates them. They are synced only
+before a checkpoint refers to them.
 
-A file gets pages until it is full, and is deleted when neither the broker nor the last checkpoint
-needs any of them. One thread writes, so that a slow disk doesn't stop the event loop; until then,
-and if the disk is full, a page stays in memory.
+Pages are appended to a file until it is full. A file is deleted when neither the broker nor the
+last checkpoint needs any of its pages. A separate thread does the writing, so that a slow disk
+doesn't stop the event loop. A page stays in memory until it is written, or for as long as the disk
+is full.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ from ciphermq.server.journal.disk import write_all
 
 _NAME: Final = re.compile(r"pages-([0-9a-f]{12})")
 _OPEN_READERS: Final = 8
-"""How many files are kept open for reading: pages are mostly read in the order of their writing."""
+"""How many files are kept open for reading. A few are enough, because pages are mostly read in the
+order in which they were written.
+"""
 _SPARSE: Final = 4
 """Pages are rewritten when less than a quarter of their file is live."""
 _CHECKERS: Final = 2
@@ -43,13 +46,13 @@ _log = get_logger("engine")
 class PageFiles:
     """Implements `ciphermq.server.broker.pages.PageStore`, over one directory.
 
-    All but `flush`, `clean` and `check` must be called on one thread at a time.
+    All methods except `flush`, `clean` and `check` must be called on one thread at a time.
     """
 
     def __init__(self, files: Files, directory: Path, segments: Segments, file_size: int) -> None:
         self.directory = directory
         self.on_lost: Callable[[Exception], None] = lambda _error: None
-        """Called when a page can't be read: only a restart can make it again."""
+        """Called when a page can't be read. Only a restart can rebuild such a page."""
         self._files = files
         self._segments = segments
         self._file_size = file_size
@@ -63,13 +66,13 @@ class PageFiles:
         self._readers: OrderedDict[int, int] = OrderedDict()
         self._executor: Executor | None = None
         self._writers: dict[int, int] = {}
-        """Files that are not synced yet; only the writing thread uses them."""
+        """The descriptors of files that are not synced yet. Only the writing thread uses them."""
         self._failed = False
 
     # --- start and stop -----------------------------------------------------------------------
 
     def open(self, needed: Iterable[PageRef]) -> None:
-        """Delete all files but those with `needed` pages; create the directory if necessary."""
+        """Count the `needed` pages as live, and delete the files that contain none of them."""
         for number, _, length, _ in needed:
             self._live[number] += length
         if self.directory.name in self._files.names(self.directory.parent):
@@ -78,11 +81,12 @@ class PageFiles:
             self._delete([number for number in numbers if not self._live[number]])
 
     def check(self, refs: Iterable[PageRef]) -> str | None:
-        """Read pages; return what is wrong with one of them, or None."""
+        """Read the pages and verify their checksums; return the first problem, or None."""
 
         def problem(part: list[PageRef]) -> str | None:
             for number, at, length, crc in part:
-                # A read allocates its length first, whatever the file has.
+                # Check the range before reading, because a read allocates `length` bytes even if
+                # the file is smaller.
                 inside = 0 <= at <= at + length <= sizes[number]
                 if not inside or crc32(self._files.pread(fds[number], length, at)) != crc:
                     return f"{self._path(number).name} is damaged at offset {at}"
@@ -108,7 +112,7 @@ class PageFiles:
         self._executor = threads.standard_pool(1, "ciphermq-pages")
 
     def submit(self, work: Callable[[], T]) -> Future[T]:
-        """Do something in the thread, after all pages so far were written."""
+        """Run `work` in the writing thread, after all pages so far have been written."""
         if self._executor is None:
             raise Unavailable("the broker is stopping, or has not started")
         return self._executor.submit(work)
@@ -125,7 +129,7 @@ class PageFiles:
     # --- pages --------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> PageRef:
-        """Store a page. Never fails: what the disk doesn't take stays in memory."""
+        """Store a page. This never fails: if the disk can't take the data, it stays in memory."""
         if not self._last or self._end + len(data) > self._file_size:
             self._last += 1
             self._end = 0
@@ -187,9 +191,7 @@ class PageFiles:
         self._freed.clear()
 
     def is_sparse(self, ref: PageRef) -> bool:
-        """Whether a page keeps a nearly empty file from being deleted, and so should be
-        rewritten.
-        """
+        """Whether a page should be rewritten, so that its nearly empty file can be deleted."""
         return ref[0] < self._last and self._live[ref[0]] * _SPARSE < self._file_size
 
     def segment_of(self, place: int) -> int:
@@ -230,7 +232,7 @@ class PageFiles:
     def flush(self) -> None:
         """Sync all pages that were written before this was called; raise `OSError` if that fails.
 
-        Call this in the thread, see `submit`.
+        Call this in the writing thread, see `submit`.
         """
         for (number, at), data in list(self._unwritten.items()):
             write_all(self._files, self._writer(number), [data], at)
@@ -245,9 +247,9 @@ class PageFiles:
             self._files.sync_directory(self.directory)
 
     def clean(self, needed: Iterable[PageRef]) -> list[int]:
-        """Delete the files that neither the broker nor a checkpoint with `needed` pages needs.
+        """Delete the files that contain no live page and none of a checkpoint's `needed` pages.
 
-        Call this in the thread, and then `deleted` with the result.
+        Call this in the writing thread, and then pass the result to `deleted`.
         """
         kept = {number for number, *_ in needed} | {self._last}
         numbers = [each for each in self._numbers() if each not in kept and not self._live[each]]

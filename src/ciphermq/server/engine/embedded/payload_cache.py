@@ -1,7 +1,7 @@
 """The sealed bytes of batches: recent ones in memory, others on disk.
 
-Consumers that keep up are served from memory. A few threads read from disk, several payloads in a
-job, since passing a job to a thread costs more than reading a small payload.
+Consumers that keep up are served from memory. A few threads read from disk. Each job covers several
+payloads, since passing a job to a thread costs more than reading a small payload.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ _THREADS: Final = 4
 _JOB_PAYLOADS: Final = 64
 _JOB_BYTES: Final = limits.MIB
 _GAP: Final = 64 * limits.KIB
-"""Maximum gap between two payloads that is read too, to save a second read: a group's index."""
+"""Two payloads are read in one call if the gap between them is at most this large. The gap is
+usually a group's index.
+"""
 _TOGETHER: Final = 256 * limits.KIB
 _OVERHEAD: Final = 200
 """Memory in bytes that a cached payload takes in addition to its own size."""
@@ -51,7 +53,7 @@ def unpack_place(place: int, size: int) -> Location:
 
 
 def segment_of(place: int) -> int:
-    """Return the segment of a place; 0: none."""
+    """Return the segment of a place, or 0 if the place is not set."""
     return place >> _SEGMENT_SHIFT
 
 
@@ -63,7 +65,9 @@ class PayloadCache:
         self._loop = loop
         self._most = most
         self._fresh: OrderedDict[int, Sealed] = OrderedDict()
-        """By seq, oldest first. A plain dict would scan deleted entries to find its first key."""
+        """The cached bytes by seq, oldest first. A plain dict would have to scan deleted entries to
+        find its first key.
+        """
         self._fresh_bytes = 0
         self._wanted: list[tuple[StoredBatch, Callback]] = []
         self._executor = threads.standard_pool(_THREADS, "ciphermq-read")
@@ -159,7 +163,7 @@ class PayloadCache:
         """Read payloads, in a thread of the pool.
 
         After each read the thread has to wait for the GIL, which costs more than the read itself.
-        So neighbours in the journal are read together.
+        So payloads that are near each other in the journal are read together.
         """
         results: list[_Read] = []
         run: list[Location] = []
@@ -217,7 +221,7 @@ class PayloadCache:
 
 
 def _is_near(run: list[Location], location: Location) -> bool:
-    """Whether a payload is read together with those of `run`, which come before it."""
+    """Whether the payload at `location` is close enough after `run` to be read with it."""
     last = run[-1]
     gap = location.offset - last.offset - last.length
     size = location.offset + location.length - run[0].offset
