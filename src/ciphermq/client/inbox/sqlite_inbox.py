@@ -183,20 +183,27 @@ class Inbox(InboxBase):
             UsageError: A message came through another Inbox, a transaction is open already, or the
                 block has committed or rolled back.
         """
-        with self._transaction(TransactionWork(self, work), work) as connection:
+        with self.transaction_for(TransactionWork(self, work)) as connection:
             yield connection
 
     @contextmanager
-    def _transaction(
-        self, todo: TransactionWork, work: Sequence[Message | Batch]
-    ) -> Iterator[sqlite3.Connection]:
-        with todo, self._store.transaction() as connection:
+    def transaction_for(self, work: TransactionWork) -> Iterator[sqlite3.Connection]:
+        """Internal: do what `transaction` does, for a caller that reads the outcome from `work`.
+
+        Yields the database connection, inside a transaction.
+        """
+        with work, self._store.transaction() as connection:
             carriers: sqlite_tables.Carriers = {}
-            todo.leave_out([self._done(each.settling, each.bits, carriers) for each in work])
+            work.leave_out([self._done(each.settling, each.bits, carriers) for each in work.items])
             yield connection
-            self._rows.mark_all(todo.fresh)
-            sqlite_streams.add(self._store, sightings_of(todo.asked))
-            todo.before_commit()
+            self._rows.mark_all(work.fresh)
+            sqlite_streams.add(self._store, sightings_of(work.asked))
+            work.before_commit()
+
+    @property
+    def durable_store(self) -> DurableStore:
+        """Internal: the Inbox's connection, which a service prepares for its handlers."""
+        return self._store
 
     def _done(self, settling: BatchAcks, bits: Bitmap, carriers: sqlite_tables.Carriers) -> Bitmap:
         is_stored = isinstance(settling.delivery, PendingDelivery) and settling.delivery.is_stored

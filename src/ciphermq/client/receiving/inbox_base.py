@@ -62,7 +62,6 @@ class InboxBase(ABC):
     store_payloads: bool
     duplicates: int
     _trusts_entries = False
-    """Whether `transaction` finds all that `admit` would, and is begun before any settlement."""
 
     def __init_subclass__(cls) -> None:
         # A method is described once, where it is declared.
@@ -131,6 +130,14 @@ class InboxBase(ABC):
         """
         return None
 
+    def trust_entries(self) -> None:
+        """Internal: let `admit` pass a single first delivery without asking the database.
+
+        The caller promises to begin a `transaction` for each message before it settles the message.
+        That transaction finds every duplicate that `admit` would have found.
+        """
+        self._trusts_entries = True
+
     def _needs_lookup(self, origin: DeliveryInfo) -> bool:
         """Whether `admit` must ask the database. For a larger batch, that is the cheaper way."""
         return not (self._trusts_entries and origin.count == 1 and is_first_delivery(origin))
@@ -172,7 +179,8 @@ class TransactionWork:
                 raise UsageError(f"a transaction's `work` is messages and batches, not {each!r}")
             if each.settling.memory not in (None, inbox):
                 raise UsageError("a message was received with another Inbox than this one")
-        self._work = work
+        self.items = work
+        """The messages and batches, in the order of `asked`."""
         self.asked = [(each.settling.origin, each.bits) for each in work]
         self.fresh: list[tuple[DeliveryInfo, Bitmap]] = []
         """The messages that the transaction completes."""
@@ -190,11 +198,11 @@ class TransactionWork:
         if done and not any(done) and len(batches) == len(done):  # the usual case
             self.fresh = [*self.asked]
             return
-        known = [(each, each.bits & bits) for each, bits in zip(self._work, done, strict=True)]
+        known = [(each, each.bits & bits) for each, bits in zip(self.items, done, strict=True)]
         if all(bits == each.bits for each, bits in known):
             self._repeated = known
             raise AlreadyDone(
-                f"{', '.join(map(str, self._work))}: another receiver that shares this Inbox has "
+                f"{', '.join(map(str, self.items))}: another receiver that shares this Inbox has "
                 "completed it"
             )
         # A batch leaves out what is done. The block can't tell that of a single message.
@@ -216,9 +224,9 @@ class TransactionWork:
 
     def keep_first(self, count: int) -> None:
         """Complete only this many messages. The others stay unsettled."""
-        for each, bits in zip(self._work[count:], self._begun[count:], strict=True):
+        for each, bits in zip(self.items[count:], self._begun[count:], strict=True):
             each.settling.end_transaction(bits)
-        self._work = self._work[:count]
+        self.items = self.items[:count]
         del self.asked[count:], self.fresh[count:], self._begun[count:]
 
     @contextmanager
@@ -232,12 +240,12 @@ class TransactionWork:
     def _has_twins(self) -> bool:
         """Whether a `Message` is also here from another delivery, as after a lost connection."""
         deliveries: defaultdict[BatchKey, dict[BatchAcks, Bitmap]] = defaultdict(dict)
-        for each in self._work:
+        for each in self.items:
             held = deliveries[key_of(each.settling.origin)]
             held[each.settling] = held.get(each.settling, 0) | each.bits
         return any(
             bits & each.bits
-            for each in self._work
+            for each in self.items
             if isinstance(each, Message)
             for settling, bits in deliveries[key_of(each.settling.origin)].items()
             if settling is not each.settling
@@ -245,7 +253,7 @@ class TransactionWork:
 
     def before_commit(self) -> None:
         """The last step inside the transaction. An error here rolls it back."""
-        for each in self._work:
+        for each in self.items:
             if each.settling.timed_out & each.bits:
                 raise WaitTimeout(
                     f"the handler of {each} has outlasted its handler_timeout, so its transaction "
@@ -257,22 +265,22 @@ class TransactionWork:
         self.has_committed = True
 
     def __enter__(self) -> None:
-        self._begun = [each.settling.begin_transaction(each.bits) for each in self._work]
+        self._begun = [each.settling.begin_transaction(each.bits) for each in self.items]
 
     def __exit__(self, kind: object, *_: object) -> None:
         """Ack what was left out. The rest is acked by the application, and needs no commit then."""
         committed = self.has_committed = kind is None or self.has_committed
         if committed:
-            for each, (_origin, fresh) in zip(self._work, self.fresh, strict=True):
+            for each, (_origin, fresh) in zip(self.items, self.fresh, strict=True):
                 each.settling.committed |= fresh
-        for each, bits in zip(self._work, self._begun, strict=True):
+        for each, bits in zip(self.items, self._begun, strict=True):
             each.settling.end_transaction(bits)
         for each, bits in self._repeated:
             each.settling.forget(bits)
         if not committed:
             return
         for each, (_origin, asked), (_origin, fresh) in zip(
-            self._work, self.asked, self.fresh, strict=True
+            self.items, self.asked, self.fresh, strict=True
         ):
             each.settling.forget(asked & ~fresh)
 

@@ -55,7 +55,7 @@ class ServiceInbox(PostgresInbox):
         marks = yield from tables.mark(work, sightings_of(work), self._now_ms(), seq, searches)
         self._has_claimed = True
         if marks.with_others is not None:
-            self._trusts_entries = True
+            self.trust_entries()
         elif searches and self._trusts_entries:  # this connection has another isolation level
             marks = marks._replace(with_others={origin.batch_id for origin, _ in work})
         return (yield from tables.done_before(work, marks))

@@ -71,7 +71,7 @@ class SqliteDatabase(ServiceDatabase):
 
     def _checking_file(self, inbox: Inbox) -> Inbox:
         """Make `inbox` check the file before it lets a message be acked, and return `inbox`."""
-        inbox._store.check_file = self.check_not_replaced  # noqa: SLF001
+        inbox.durable_store.check_file = self.check_not_replaced
         return inbox
 
     def _connect(self) -> closing[SqliteStore]:
@@ -143,7 +143,7 @@ class SqliteDatabase(ServiceDatabase):
     @contextmanager
     def _only_handler(self, inbox: Inbox, call: HandlerCall) -> Iterator[None]:
         """Keep the other handlers waiting during the block of a call's transaction."""
-        store = inbox._store  # noqa: SLF001
+        store = inbox.durable_store
         call.restart_timeout(after=_LONGEST_QUEUE)
         with self._handlers.first(
             store.path or self._file(), partial(store.ask, "PRAGMA data_version")

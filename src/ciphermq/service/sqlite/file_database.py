@@ -63,20 +63,19 @@ class SqliteFileDatabase(SqliteDatabase):
     def inbox(self) -> Iterator[Inbox]:
         self.check_not_replaced()
         with self._checking_file(Inbox(self._path)) as inbox:
-            self._set_up(inbox._store.connection)  # noqa: SLF001
-            inbox._trusts_entries = True  # noqa: SLF001
+            self._set_up(inbox.durable_store.connection)
+            inbox.trust_entries()
             yield inbox
 
     @contextmanager
     def shared_transaction(self, inbox: Inbox, call: HandlerCall) -> Iterator[SharedTransaction]:
-        messages = call.messages
-        work = TransactionWork(inbox, messages)
+        work = TransactionWork(inbox, call.messages)
         with (
             self._only_handler(inbox, call),
             self.waking_relay(),
             self._only_writer(self._path),
             _raising_integrity_errors(),
-            inbox._transaction(work, messages) as db,  # noqa: SLF001
+            inbox.transaction_for(work) as db,
             _guarding(db) as guard,
             cancelling(db) as cancel,
             cancellable(call, cancel),

@@ -110,7 +110,7 @@ class SqliteOrmDatabase(SqliteDatabase):
     @contextmanager
     def inbox(self) -> Iterator[Inbox]:
         with self._connect() as store, self._checking_file(Inbox(store.connection)) as inbox:
-            inbox._trusts_entries = True  # noqa: SLF001
+            inbox.trust_entries()
             yield inbox
 
     @contextmanager
@@ -119,7 +119,7 @@ class SqliteOrmDatabase(SqliteDatabase):
         work = TransactionWork(inbox, messages)
 
         def with_entry(raw: sqlite3.Connection) -> AbstractContextManager[object]:
-            return self._checking_file(Inbox(raw))._transaction(work, messages)  # noqa: SLF001
+            return self._checking_file(Inbox(raw)).transaction_for(work)
 
         with ExitStack() as stack:
             among_handlers = stack.enter_context(ExitStack())
