@@ -164,7 +164,7 @@ class AtRestKey:
             ) from None
 
     def check_value(self) -> bytes:
-        """Return a value for a new catalog, with which a start with another key is detected."""
+        """Return a value for a new catalog to store, so that it can detect a different key."""
         nonce = secrets.token_bytes(_NONCE_SIZE)
         return nonce + self._cipher.encrypt(nonce, b"", _CHECK_LABEL)
 

@@ -1,9 +1,9 @@
 """Copies a log while a broker writes to it.
 
-The beginning of a log is a valid log too, so the copy need not show a single instant. All
-segments are opened first, since one that is dropped afterwards can still be read, and then
-copied, oldest first. The copy holds what the broker adds meanwhile up to some point. A group that
-was only half written is cut off, and a segment that was just being made is left out.
+Any prefix of a log is a valid log too, so the copy need not show a single instant. All segments are
+opened first, because an open segment can still be read after it is dropped. Then they are copied,
+oldest first. The copy includes whatever the broker appends meanwhile, up to some point. A group
+that was only half written is cut off, and a segment that was just being created is left out.
 """
 
 from __future__ import annotations
@@ -27,12 +27,14 @@ from ciphermq.server.journal.tools import Progress, extent
 
 _CHUNK: Final = 4 * limits.MIB
 _OPEN_ATTEMPTS: Final = 10
-"""How often a segment may vanish between being listed and being opened."""
+"""How often to try opening all segments. An attempt fails if the broker drops a segment between
+listing and opening.
+"""
 _SPARE_DESCRIPTORS: Final = 64
 
 
 class BackedUp(msgspec.Struct, frozen=True):
-    """What a copy holds."""
+    """The contents of a finished backup."""
 
     segments: int
     groups: int
@@ -122,7 +124,7 @@ def _check(
 ) -> tuple[BackedUp, ScannedGroup | None]:
     """Read the copy as a start of the broker would, and cut off a half-written group.
 
-    Returns what it holds, and its last group.
+    Returns the copy's contents, and its last group.
     """
     try:
         copied, end, torn = _scan_copy(files, directory, target)
@@ -137,7 +139,7 @@ def _check(
         copied, end, torn = _scan_copy(files, directory, target)
     last = end.segment if end else 0
     for segment in sources:
-        if segment > last:  # the broker was just making it: it holds no group
+        if segment > last:  # the broker was just creating it: it has no group
             files.unlink(segment_path(target, segment))
             files.sync_directory(target)
     if torn is not None and torn.path == segment_path(target, last):

@@ -1,21 +1,22 @@
-"""The bounds of a log: which segments it begins and ends with.
+"""The bounds of a log: a record of which segments the log begins and ends with.
 
-Segments are numbered, so one that is missing in the middle leaves a gap. One that is missing at
-either end leaves a log that looks whole. The file ``bounds`` reveals that loss. Big-endian::
+Segments are numbered, so a segment that is missing in the middle leaves a gap. But a segment that
+is missing at either end leaves a log that looks whole. The file ``bounds`` reveals that loss. Its
+format is big-endian::
 
     file = slot at 0 | slot at 512          the valid slot of the higher generation counts
     slot = 8s "CMQBNDS1" | u64 generation | 16s journal id | u64 first segment | u64 last segment
            | 8s marker of the last segment | u64 sequence | u8 closed | u32 crc of all before
 
-The file never claims more than a crash at any moment leaves:
+The file never claims more than the log would contain after a crash at any moment:
 
-- `last` and `sequence` rise after that group is synced, and before it is confirmed.
+- `last` and `sequence` rise after their group is synced, and before it is confirmed.
 - `first` rises before the former first segment is deleted.
-- A change overwrites the older slot, in place. So a torn write leaves the newer one, and a full
-  disk needs no space for it.
+- A change overwrites the older slot in place. So a torn write leaves the newer slot intact, and a
+  change needs no free space on a full disk.
 
-Brokers of 2.0.0b1 and older ignore the file, and go on appending and compacting. A log that
-has outgrown its bounds was used by one of them, and its bounds are made anew.
+Brokers of 2.0.0b1 and older ignore the file, and go on appending and compacting. If a log has
+outgrown its bounds, such a broker has used it, and the bounds are recreated.
 """
 
 from __future__ import annotations
@@ -41,26 +42,29 @@ FILE_SIZE: Final = 2 * _SLOT_SIZE
 
 
 class Bounds(NamedTuple):
-    """What a log holds at least. All numbers are 0 in a log without groups."""
+    """The minimum extent that a log must have. All numbers are 0 in a log without groups."""
 
     journal: bytes
-    """A random id, which stays through compactions, repairs and backups."""
+    """The journal's random id, which doesn't change with compactions, repairs and backups."""
     first: int = 0
     last: int = 0
     marker: bytes = bytes(8)
-    """The last segment's marker. A segment of the same number in another log has another."""
+    """The last segment's marker. It tells that segment apart from a segment with the same number in
+    another log.
+    """
     sequence: int = 0
-    """A group in the last segment that was synced."""
+    """The sequence number of a group in the last segment that is known to be synced."""
     closed: bool = False
     """Whether the log was closed after that group."""
 
     def outgrown(self, end: ScannedGroup | None) -> bool:
-        """Whether a log that ends with `end` was written by a broker that records no bounds."""
+        """Whether a log that ends with `end` was extended by a broker that records no bounds."""
         if end is None or end.segment < self.last:
             return False
         if self.closed:
             return end.segment > self.last or end.sequence > self.sequence
-        # A crash may come between the first group of a segment and the change of the bounds.
+        # The bounds are updated after the first group of a new segment, and a crash may come in
+        # between. So that one extra group doesn't count.
         return (end.segment, end.start) > (self.last + 1, BLOCK_SIZE)
 
 
@@ -74,7 +78,7 @@ class BoundsFile:
         self._generation = 0
         self.path = directory / NAME
         self.bounds: Bounds | None = None
-        """None if the file is missing or damaged."""
+        """The bounds, or None if the file is missing or damaged."""
         self.damaged = False
         try:
             fd = files.open(self.path, write=False)
@@ -101,7 +105,7 @@ class BoundsFile:
     def write(self, bounds: Bounds) -> None:
         """Replace the bounds, durably.
 
-        After an `OSError` the file contains the old or the new ones.
+        After an `OSError` the file contains either the old or the new bounds.
         """
         generation = self._generation + 1
         slot = _SLOT.pack(_MAGIC, generation, *bounds)
@@ -126,7 +130,7 @@ class BoundsFile:
             self._files.close(fd)
 
     def write_as_found(self, end: ScannedGroup | None, *, journal: bytes | None = None) -> None:
-        """Make the bounds those of the closed log in the directory, whose last group is `end`."""
+        """Write bounds that match the closed log in the directory, whose last group is `end`."""
         bounds = Bounds(journal or self.current().journal, closed=True)
         if end is not None:
             bounds = bounds._replace(
@@ -138,9 +142,10 @@ class BoundsFile:
         self.write(bounds)
 
     def missing_at_start(self, segments: list[int], end: ScannedGroup | None) -> list[Gap]:
-        """Return what is missing before `segments`, of a log whose last group is `end`.
+        """Return the gaps before `segments`, in a log whose last group is `end`.
 
-        If a broker is running, the bounds must have been read after both.
+        If a broker is running, this object must have been created after `segments` and `end` were
+        read.
         """
         if self.damaged:
             reason = "the file is damaged, so nothing shows whether segments are missing"
@@ -149,15 +154,16 @@ class BoundsFile:
         if bounds is None or not bounds.first or not segments or bounds.outgrown(end):
             return []
         gaps = self._missing(bounds.first, min(segments[0] - 1, bounds.last))
-        # Compaction by an older broker looks like a loss if that broker began no segment or, after
-        # an orderly stop, wrote nothing.
+        # An older broker compacts without updating the bounds. That looks like a loss if it began
+        # no new segment or, after an orderly stop, wrote nothing. So mention that possibility.
         older = " (nothing is lost if an older CipherMQ has run here since, and compacted it)"
         return [gap._replace(reason=gap.reason + older) for gap in gaps]
 
     def missing_at_end(self, segments: list[int], end: ScannedGroup | None) -> list[Gap]:
-        """Return what is missing after `end`, the last good group of `segments`.
+        """Return the gaps after `end`, the last good group of `segments`.
 
-        If a broker is running, the bounds must have been read before both.
+        If a broker is running, this object must have been created before `segments` and `end` were
+        read.
         """
         bounds = self.bounds
         if bounds is None or not bounds.last:

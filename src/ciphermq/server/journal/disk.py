@@ -19,7 +19,9 @@ from typing import Final, Protocol
 from ciphermq._common import ownership, system
 
 Buffer = bytes | bytearray | memoryview
-"""Bytes to write. A memoryview has single bytes. Nobody may change them once they are passed on."""
+"""Bytes to write. A memoryview must have an item size of 1. Nobody may change the bytes once they
+are passed on.
+"""
 
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 """Errors that mean a full disk; a used-up quota counts as one."""
@@ -57,14 +59,14 @@ class Files(Protocol):
         """Sync a file: when this returns, the bytes and the size are on the device."""
 
     def uncache(self, fd: int, size: int) -> None:
-        """Let the kernel free its copy of the first `size` bytes, which are synced; never fails."""
+        """Let the kernel drop the first `size` synced bytes from its cache. Never fails."""
 
     def truncate(self, fd: int, size: int) -> None: ...
     def preallocate(self, fd: int, size: int) -> None:
         """Allocate `size` bytes on the device, or raise ENOSPC (then the size is undefined)."""
 
     def free(self, directory: Path) -> int:
-        """Return the free bytes of the file system, as far as it knows: a quota may allow less."""
+        """Return the free bytes that the file system reports. A quota may allow fewer."""
 
     def names(self, directory: Path) -> list[str]: ...
     def make_directory(self, directory: Path) -> None:
@@ -102,7 +104,7 @@ class OsFiles:
         return os.fstat(fd).st_nlink > 0
 
     def stamp(self, path: Path) -> tuple[int, ...]:
-        # No program can set the time of the last change (ctime), unlike that of the last write.
+        # Use the ctime, because programs can set the mtime but not the ctime.
         found = path.stat(follow_symlinks=False)
         return found.st_ino, found.st_size, found.st_ctime_ns
 
@@ -184,7 +186,7 @@ def write_all(files: Files, fd: int, buffers: Sequence[Buffer], offset: int) -> 
     After a short write, another call writes the rest or reports the error. After an ``OSError`` any
     part of the range may have been written.
     """
-    if len(buffers) > IOV_MAX:  # one copy costs less than several calls
+    if len(buffers) > IOV_MAX:  # joining the buffers costs less than several calls
         buffers = [b"".join(buffers)]
     rest = list(buffers)
     while (done := files.pwritev(fd, rest, offset)) < sum(map(len, rest)):
@@ -223,7 +225,7 @@ def remote_file_system(directory: Path, mounts: Path = _MOUNTS) -> str | None:
         if len(members) < 5 or not after:
             continue
         point = Path(_ESCAPED.sub(lambda code: chr(int(code[1], 8)), members[4]))
-        # If several are mounted on one point, the last covers the others.
+        # If several file systems are mounted on one point, the last hides the others.
         if place.is_relative_to(point) and len(point.parts) >= longest:
             longest, found = len(point.parts), after.split(" ")[0]
     return found if found in _REMOTE or found.startswith("fuse.") or found == "fuse" else None

@@ -42,9 +42,13 @@ from ciphermq.server.journal.disk import Buffer
 MAGIC: Final = b"CMQJRNL2"
 VERSION: Final = 1
 BLOCK_SIZE: Final = 4096
-"""The size of the header block: one page, which the first group thus never shares."""
+"""The size of the header block. It is one page, so the first group never shares a page with the
+header.
+"""
 SPARE_AT: Final = BLOCK_SIZE // 2
-"""The offset of the header's second copy. Without the secret, the whole segment would be lost."""
+"""The offset of the header's second copy. The header is stored twice, because without its secret
+the whole segment would be unreadable.
+"""
 
 _HEADER: Final = struct.Struct(">8sIQQ16s")
 _GROUP: Final = struct.Struct(">8sIQQIII")
@@ -86,7 +90,7 @@ class JournalEntry(NamedTuple):
     crc: int
     """The CRC of the payload; 0 without one."""
     essential: bool
-    """Whether its payload may use the reserve when the disk is full."""
+    """Whether the record's payload may use the reserve when the disk is full."""
 
 
 Record = tuple[int, int, bytes, Location | None]
@@ -101,10 +105,12 @@ class SegmentHeader:
     def __init__(self, segment: int, first_sequence: int, secret: bytes) -> None:
         self.segment = segment
         self.first_sequence = first_sequence
-        """The number of its first group; the previous segment's last group has one less."""
+        """The sequence number of the segment's first group, one above the previous segment's
+        last.
+        """
         self.secret = secret
         self.marker = secret[:8]
-        """The bytes that begin each of its groups."""
+        """The bytes that begin each of the segment's groups."""
         self.seed = crc32(segment.to_bytes(8, "big"), crc32(secret[8:]))
         """The start value of the segment's CRCs, before the offset is mixed in."""
 

@@ -1,12 +1,12 @@
 """The durable log: records are written in one order to files that survive a crash at any time.
 
-A record has a kind, a small meta and perhaps a payload; the journal doesn't interpret them. Each
-appended record gets an ascending number (lsn) and becomes durable with its group. A start reads
-back only the metas; payloads are read one by one, by location.
+A record has a kind, a small body (its *meta*) and perhaps a payload; the journal doesn't interpret
+them. Each appended record gets an ascending number (lsn) and becomes durable with its group. A
+start reads back only the metas; payloads are read one by one, by location.
 
-The log is a sequence of segment files (see `format`). Each begins with a snapshot of what its owner
-would otherwise need older segments for. So the oldest segment can be dropped as soon as the owner
-has appended its live records again. The modules:
+The log is a sequence of segment files (see `format`). Each segment begins with a snapshot of the
+state that the journal's owner would otherwise need older segments for. So the oldest segment can be
+dropped as soon as the owner has appended its live records again. The modules:
 
     writer     the thread that writes, syncs and confirms groups
     recovery   a start: replays the log, cuts off a torn end, stops at damage
@@ -59,12 +59,16 @@ from ciphermq.server.journal.writer import (
 )
 
 Snapshot = Callable[[], tuple[int, bytes]]
-"""Returns kind and meta of a record that replaces everything in older segments but payloads."""
+"""A function that returns the kind and meta of a snapshot record. The snapshot replaces everything
+in older segments except the payloads.
+"""
 
 MAX_SIZE: Final = 1 << 30
 """The maximum size of a segment, group or record, so that lengths and offsets are below 2**32."""
 _LEND_TIMEOUT: Final = 10.0
-"""Seconds to wait for a writer that may have stopped meanwhile."""
+"""Seconds to wait for the writer to lend space. The wait is limited, because the writer may have
+stopped.
+"""
 
 
 class JournalStats(msgspec.Struct, frozen=True):
@@ -78,7 +82,7 @@ class JournalStats(msgspec.Struct, frozen=True):
     groups: int
     """Groups written since the start."""
     sync_ms_p50: float
-    """The median of the last 4,096 syncs; 0 before the first."""
+    """The median duration of the last 4,096 syncs, or 0 before the first."""
     sync_ms_p99: float
     reserve: int
     """Bytes reserved now."""
@@ -107,7 +111,9 @@ class Journal:
         _check_size("a segment", segment_size, SMALLEST_SEGMENT)
         _check_size("a group", max_group, 1)
         self.identity = ""
-        """The id that the bounds held after `open`; empty if a full disk had no space for them."""
+        """The journal's id, read from the bounds by `open`. Empty if a full disk had no space for
+        the bounds.
+        """
         self._directory = directory
         self._files = OsFiles() if files is None else files
         self._segment_size = segment_size
@@ -124,7 +130,7 @@ class Journal:
         self._refunded = 0  # how much of `writer.refunded` is in `_space_left` already
         self._next_lsn = 1
         self._appended_bytes = 0
-        self._deferred: list[JournalEntry] = []  # appended, and not with the writer yet
+        self._deferred: list[JournalEntry] = []  # appended, but not yet passed to the writer
         self._closed = False
 
     # --- start and stop -----------------------------------------------------------------------
@@ -133,7 +139,7 @@ class Journal:
         """Lock the directory (created if missing), replay its log, and make its end durable.
 
         `replay` is called with each record in order; it may call `release`. `resume` is called
-        before, and may return a mark that fits the log: then only the records after it are
+        first. If it returns a mark, which must fit the log, only the records after that mark are
         replayed. Raises `JournalInUse`, `JournalDamaged`, `JournalFailed`; after an error the
         journal is closed.
         """
@@ -242,12 +248,14 @@ class Journal:
     ) -> int:
         """Append a record to the log; return its lsn without waiting for the disk.
 
-        A `deferred` record is written with the next one that is not, or when `flush` is called.
+        A `deferred` record is written together with the next record that is not deferred, or when
+        `flush` is called.
 
         `kind` is 1 to 255. `payload` is not copied and must not change. When the disk is full,
-        records with a payload are refused unless they are `essential`: set that for all that is
-        written again so that a segment can be dropped. When the segment is full, a new one begins
-        with ``snapshot()``, before this record. Raises `JournalFailed` after `on_failed`.
+        records with a payload are refused unless they are `essential`. Set that flag for every
+        record that is rewritten so that a segment can be dropped. When the segment is full, a new
+        one begins with
+        ``snapshot()``, before this record. Raises `JournalFailed` after `on_failed`.
         """
         writer = self._writer
         if writer is None or self._closed or writer.failure is not None:
@@ -286,18 +294,19 @@ class Journal:
                 self._writer.queue.put(entry)
 
     def resume(self, refused: int) -> None:
-        """Accept records with payloads again, after the refusals up to `refused` were reported.
+        """Accept payloads again, once all refusals up to the lsn `refused` have been reported.
 
-        Only records appended from here on may be written: an earlier one could overtake a refused
-        one.
+        Only records appended after this call may be written, because an earlier record could
+        overtake a refused one.
         """
         self._running().resumed = (refused, self._next_lsn)
 
     def _begin_segment(self, writer: JournalWriter, size: int) -> None:
-        """Begin a new segment, unless enough of this one was refused meanwhile."""
+        """Begin a new segment, unless refused records have left enough space in this one."""
         if writer.rotations == self._rotations:
-            # Without this, refused publishes would begin one segment after another on a full disk,
-            # and the snapshots in them would use up the reserve.
+            # Refused records take no space, so give their bytes back. Otherwise refused publishes
+            # would begin one segment after another on a full disk, and the snapshots in them would
+            # use up the reserve.
             self._space_left += writer.refunded - self._refunded
             self._refunded = writer.refunded
             if size <= self._space_left:
@@ -317,7 +326,8 @@ class Journal:
         self._refunded = 0
         size = ENTRY_OVERHEAD + len(meta)
         self._appended_bytes += size
-        # Without this minimum, a snapshot as large as a segment would be written with each record.
+        # Leave at least half a segment after the snapshot. Otherwise a snapshot as large as a
+        # segment would be written again with each record.
         self._space_left = max(self._segment_size - BLOCK_SIZE - size, self._segment_size // 2)
 
     def _unusable(self) -> Exception:
@@ -341,7 +351,7 @@ class Journal:
         return self._readers.read(location)
 
     def read_together(self, locations: Sequence[Location]) -> list[bytes] | None:
-        """Read payloads of one segment that are near each other, in order; None if any is bad."""
+        """Read nearby payloads of one segment in order; return None if any of them is bad."""
         return self._readers.read_together(locations)
 
     def release(self, location: Location) -> None:
@@ -351,8 +361,8 @@ class Journal:
     def count_live(self, segment: int, records: int, size: int) -> None:
         """Count `records` payloads of a segment, of `size` bytes together, as live.
 
-        That is for payloads before a mark, which a start doesn't replay. With negative numbers they
-        are released.
+        This is for the payloads before a mark, which a start doesn't replay. Negative numbers
+        release payloads.
         """
         self._usage.changed(segment, records, size)
 
@@ -364,7 +374,8 @@ class Journal:
     def mark(self, lsn: int, before: WrittenGroup) -> Mark:
         """Return a mark for the record `lsn`, which is on the disk; may be called on any thread.
 
-        `before`: the `last_group` when `lsn` was the last record, or an earlier one.
+        `before` is the value that `last_group` had when `lsn` was the last appended record, or an
+        earlier value.
         """
         last = self.last_group
         if last is None or last.lsn < lsn:
@@ -395,13 +406,16 @@ class Journal:
             self._rotate(writer)
 
     def probe(self) -> None:
-        """Have the writer look at the disk, for `full` and `available`. Call this now and then."""
+        """Ask the writer to check the disk, which updates `full` and `available`.
+
+        Call this regularly.
+        """
         self._running().queue.put(Probe())
 
     def lend_space(self) -> bool:
         """Release a little of the reserve for another file; return whether that was done.
 
-        Blocks until then, so it must not be called on the owner's thread.
+        Blocks until the writer has done so, and must therefore not be called on the owner's thread.
         """
         if self._writer is None or self._thread is None or self._closed:
             return False

@@ -1,9 +1,9 @@
-"""Marks: places in the log from which a start can go on, without reading what is before.
+"""Marks: places in the log from which a start can resume, without reading the earlier records.
 
-The maker of a mark keeps a copy of everything that the records up to it say. A start may use the
-mark only if the log before it is still the one that was read or written then. Reading it again
-would take as long as a replay, so the closed segments are checked by their inode, size and ctime.
-The last segment grows, so some of its bytes are compared. Anything else, such as a restored backup
+Whoever makes a mark also saves the state that results from all records up to it. A start may use
+the mark only if the log before it hasn't changed since. Reading that part again would take as long
+as a replay, so the closed segments are checked by their inode, size and ctime. The last segment
+still grows, so some of its bytes are compared instead. Any difference, as after a restored backup
 or a repair, means a full replay, which finds all damage.
 """
 
@@ -28,9 +28,11 @@ CACHE: Final = "index"
 the log.
 """
 CHECKPOINT: Final = "checkpoint"
-"""The file in it that holds a mark."""
+"""The name of the file in `CACHE` that holds a mark."""
 _TAIL: Final = 1 * limits.MIB
-"""Bytes that are compared: enough to include a batch, whose id is unique."""
+"""How many bytes before a mark are compared. This is enough to include a batch, whose id is
+unique.
+"""
 
 
 class WrittenGroup(NamedTuple):
@@ -38,14 +40,14 @@ class WrittenGroup(NamedTuple):
 
     segment: int
     start: int
-    """Its offset in the segment's file."""
+    """The group's offset in the segment's file."""
     sequence: int
     lsn: int
-    """Its last record."""
+    """The lsn of the group's last record."""
 
 
 class StampedSegment(NamedTuple):
-    """A closed segment, and what the file system said of its file."""
+    """A closed segment, with the inode, size and ctime of its file."""
 
     segment: ClosedSegment
     stamp: tuple[int, ...]
@@ -55,14 +57,17 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     """A place in the log."""
 
     lsn: int
-    """The last record before it."""
+    """The lsn of the last record before the mark."""
     first: int
-    """The segment that a start reads first. It contains earlier records, too."""
+    """The first segment that a start must read. It also contains records from before the mark."""
     proof: WrittenGroup
-    """A group that ends with this record or a later one, which shows that the log reaches it."""
+    """A group that ends with the record `lsn` or a later one. Finding it proves that the log
+    reaches the mark.
+    """
     tail: int
-    """A checksum of the bytes up to the end of `proof`. A log that went on from a restored backup
-    may have a group of the same numbers there."""
+    """A checksum of the bytes before the end of `proof`. It is needed because a log that was
+    continued from a restored backup may have a different group with the same numbers there.
+    """
     closed: list[StampedSegment]
     """All segments before `first`."""
 
@@ -125,10 +130,10 @@ def misfit(files: Files, directory: Path, mark: Mark) -> str | None:
 
 
 def beginnings(files: Files, directory: Path, lsn: int) -> list[int]:
-    """Return the first record of each segment that begins with `lsn` or an earlier one.
+    """Return the lsn of each segment's first record, for the segments that begin by `lsn`.
 
-    There may be thousands of segments, and a group has thousands of records, so only this one is
-    read of each.
+    Only that one record is read from each segment, because there may be thousands of segments, and
+    a group can have thousands of records.
     """
     found: list[int] = []
     for segment in list_segments(files, directory):

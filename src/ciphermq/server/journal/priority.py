@@ -22,11 +22,12 @@ from ciphermq._common import clock
 _YIELD_AFTER: Final = 0.000_5
 """Seconds that the writer may spend in a system call before the owner yields to it."""
 _MOMENT: Final = 0.000_1
-"""Seconds that the owner waits for it: a sleeping thread wakes up in half that time."""
+"""Seconds that the owner waits for the writer. A sleeping thread wakes up in half that time."""
 _FIRST_PAUSE: Final = 0.001
 _LONGEST_PAUSE: Final = 0.016
-"""Seconds until the owner yields again, doubled after each failed attempt. So a slow disk costs
-the owner a few per cent of its time at most."""
+"""The longest pause in seconds before the owner yields again. The pause doubles after each failed
+attempt, so a slow disk costs the owner a few per cent of its time at most.
+"""
 
 
 class WriterPriority:

@@ -5,12 +5,13 @@ the end of the log: the last group of the last segment, or a last segment that w
 created. Recovery cuts off such a torn end and reports it. Any other bad bytes were good once, and
 the disk or a person changed them. That is damage, and the start stops.
 
-A group is followed by another, and a segment by another, only after it was synced. So bad bytes are
-a torn end only if no good group follows them in the file and no segment follows the file. A torn
-group may have a complete index and torn payloads. So the payloads of the last group are checked
-too, but only if nothing at all follows it.
+A new group or segment is begun only after the previous one was synced. So bad bytes are a torn end
+only if no good group follows them in the file and no segment follows the file. A torn group may
+have a complete index and torn payloads. So the payloads of the last group are checked too, but only
+if nothing at all follows it.
 
-The log must also reach as far as its `bounds` say, at both ends. What they cover is never torn.
+The log must also reach as far as its `bounds` say, at both ends. Bad bytes within the bounds are
+always damage, never a torn end.
 
 Bytes that can be read may still be missing on the device: if a sync failed just before, the kernel
 shows pages that it could not write. So the last group is written again, and file and directory are
@@ -44,7 +45,7 @@ from ciphermq.server.journal.segments import (
 Replay = Callable[[int, int, bytes, Location | None], None]
 """Called with ``(lsn, kind, meta, location)`` of each record, in order."""
 Resume = Callable[[], Mark | None]
-"""Called before; returns a mark that fits the log, or None."""
+"""Called before the replay. Returns a mark that fits the log, or None."""
 
 
 class Cut(msgspec.Struct, frozen=True):
@@ -66,11 +67,13 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     """Bytes of all segments."""
     seconds: float
     cut: Cut | None = None
-    """None if the log ended cleanly."""
+    """The torn end that was cut off, or None if the log ended cleanly."""
     since: int = 0
-    """The last record that was not read, because a mark stands for it; 0: all were read."""
+    """The lsn of the mark from which the replay resumed, or 0 if all records were replayed."""
     unchecked: bool = False
-    """Whether an older version wrote the log last, so that nothing shows where it should begin."""
+    """Whether an older version was the last to write the log, so that no bounds show where the log
+    should begin.
+    """
 
     def describe(self) -> str:
         """Describe the result in a sentence, for the broker's log."""
@@ -91,7 +94,7 @@ class RecoveryReport(msgspec.Struct, frozen=True):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """Where writing goes on."""
+    """The result of recovery, and the position at which writing continues."""
 
     report: RecoveryReport
     tail: ActiveSegment | None
@@ -137,7 +140,7 @@ class _Last:
 class _Recovery:
     """One pass over the log.
 
-    It replays each group one step late, when it is known that the group won't be cut off.
+    Each group is replayed one step late, once it is known that the group won't be cut off.
     """
 
     def __init__(
@@ -152,7 +155,7 @@ class _Recovery:
         self._bounds = bounds
         self._resume = resume
         self._since = 0
-        self._proven = 0  # the last record that a mark has seen on the disk
+        self._proven = 0  # the last record that the mark proves was on the disk
         self._files = files
         self._directory = directory
         self._replay = replay
@@ -231,7 +234,7 @@ class _Recovery:
             return False
         known = self._bounds.bounds
         if group.records[-1][0] <= self._proven or (known and group.sequence <= known.sequence):
-            return False  # the group was on the disk, and was damaged since
+            return False  # the group was synced, so a bad payload is damage, not a torn end
         with SegmentScan(self._files, self._directory, group.segment) as scan:
             bad = scan.bad_payloads(group)
         if not bad:
@@ -262,7 +265,7 @@ class _Recovery:
                 payloads += 1
                 payload_bytes += location.length
                 overhead += RECORD_SIZE + len(meta)
-                if lsn <= since:  # whoever made the mark counts what is live of these
+                if lsn <= since:  # the mark's owner counts these with `count_live`
                     self._usage.released(location)
             if lsn > since:
                 replay(lsn, kind, meta, location)
@@ -273,7 +276,8 @@ class _Recovery:
     def _account(self) -> None:
         """Add what was replayed of a segment to its usage, once for all of its groups.
 
-        Until then the segment's live bytes are too low, but nobody reads them before the end.
+        Until then the segment's live bytes are too low, but nobody reads that number before
+        recovery ends.
         """
         if self._size:
             written = Written(
@@ -295,7 +299,7 @@ class _Recovery:
         segments = list_segments(files, self._directory)
         keep = last.group.segment if last else 0
         for segment in reversed(segments):
-            if segment > keep:  # it was just being created and holds no group
+            if segment > keep:  # the segment was just being created and has no group
                 files.unlink(segment_path(self._directory, segment))
         files.sync_directory(self._directory)
         if last is None:

@@ -1,4 +1,4 @@
-"""Removes a log whose messages are all elsewhere."""
+"""Removes a log whose messages have all moved to another engine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ciphermq.server.journal.segments import list_segments, lock_directory, segm
 def remove(directory: Path, *, files: Files | None = None) -> None:
     """Delete the log's files; the directory stays, with the bounds of an empty log.
 
-    Segments go oldest first, as in compaction, so what a crash leaves is a whole log. Raises
+    Segments are deleted oldest first, as in compaction, so a crash leaves a valid log. Raises
     `JournalInUse`.
     """
     files = OsFiles() if files is None else files

@@ -11,8 +11,8 @@ A repair can be interrupted at any time and run again. Its steps::
 can't be confused. A start that finds ``repaired-`` asks the operator to finish the repair. Files
 that held data are never deleted.
 
-If only something at the ends of the log is missing, the rest is a whole log. Then nothing is copied
-and the bounds alone are changed, which a full disk allows, too.
+If only something at the ends of the log is missing, the rest is a valid log. Then nothing is copied
+and only the bounds are changed, which works on a full disk too.
 """
 
 from __future__ import annotations
@@ -59,7 +59,9 @@ class Repaired(msgspec.Struct, frozen=True):
     Empty if this call only finished an interrupted repair; then `verify` of `aside` lists them.
     """
     snapshot: str
-    """What replaced the log's lost first snapshot; empty if it was not lost."""
+    """A sentence that says what replaced the log's lost first snapshot. Empty if it was not
+    lost.
+    """
     aside: Path | None
     """The directory of the old files; None if they stay in use."""
 
@@ -147,7 +149,7 @@ def _last_group(
 
 
 def _delete_checkpoint(files: Files, directory: Path) -> None:
-    """Delete the checkpoint: it would fit the log, and name batches that are lost."""
+    """Delete the checkpoint, which would still fit the log but refer to lost batches."""
     with contextlib.suppress(FileNotFoundError):
         files.unlink(directory / CACHE / CHECKPOINT)
         files.sync_directory(directory / CACHE)

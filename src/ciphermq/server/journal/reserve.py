@@ -13,15 +13,22 @@ from ciphermq.server.journal.disk import NO_SPACE, Files
 NAME: Final = "reserve"
 _STEPS: Final = 256
 _LARGEST_STEP: Final = 64 * limits.KIB
-"""The reserve is released in steps of a 256th, and of this size at most. What the journal doesn't
-use of a step is soon taken by whatever has filled the disk, and by the broker's own logs."""
+"""The reserve is released in steps of a 256th of its size, up to this many bytes. Steps are small,
+because whatever the journal doesn't use of a step is soon taken by the program that filled the
+disk, or by the broker's own logs.
+"""
 _LEFT_STEPS: Final = 4
-"""Steps that a reserve which can't be completed leaves free, for the catalog and audit trail."""
+"""If the reserve can't be completed, it leaves this many steps of space free for the catalog and
+the audit trail.
+"""
 _FOR_OTHERS: Final = 256 * limits.KIB
-"""Free space for a start before the journal is open (SQLite's shared memory and write-ahead log,
-the audit trail), or for a key record."""
+"""The bytes that are released for other files: either for a start before the journal is open
+(SQLite's shared memory and write-ahead log, the audit trail), or for a key record.
+"""
 _LENT_FRACTION: Final = 8
-"""Key records get an eighth of the reserve at most, so that the rest holds a segment's copies."""
+"""Key records may borrow at most an eighth of the reserve, so that the rest can hold the copies of
+a segment.
+"""
 _PAGE: Final = 4 * limits.KIB
 
 T = TypeVar("T")
@@ -31,8 +38,8 @@ class Reserve:
     """A preallocated file that is shortened when the disk is full.
 
     Acks, compaction copies and all other records that help to free space may use the released
-    space. Publishes may not, and wait until the reserve is complete again. After the start only
-    the writer thread changes it.
+    space. Publishes may not, and wait until the reserve is complete again. After the start only the
+    writer thread changes the reserve.
     """
 
     def __init__(self, files: Files, directory: Path, size: int) -> None:
@@ -41,13 +48,13 @@ class Reserve:
         self._step = max(1, min(size // _STEPS, _LARGEST_STEP))
         self.size = size
         self.held = 0
-        """Bytes of the device that it holds now."""
+        """The bytes of the disk that the reserve holds now."""
         self._lent = 0
         self._fd = -1
 
     @property
     def whole(self) -> bool:
-        """Whether none of it is used, so that publishes may be written."""
+        """Whether the reserve has its full size, so that publishes may be written."""
         return self.held >= self.size
 
     def open(self) -> None:
@@ -59,7 +66,8 @@ class Reserve:
     def remake(self) -> bool:
         """Allocate the whole reserve, or as much as fits; return whether it is whole.
 
-        A part matters, too: the space of one dropped segment is needed to compact the next.
+        Even a partial reserve matters, because the space of one dropped segment is needed to
+        compact the next.
         """
         if self.held > self.size:
             self.held = self.size
@@ -70,7 +78,7 @@ class Reserve:
         steps = self._files.free(self._path.parent) // self._step - _LEFT_STEPS
         steps = min(steps, (self.size - self.held - 1) // self._step)
         while steps > 0 and not self._grow(self.held + steps * self._step):
-            steps //= 2  # a quota allows less than the file system reports
+            steps //= 2  # a quota may allow less than the file system reports
         return False
 
     def _grow(self, size: int) -> bool:
@@ -105,7 +113,7 @@ class Reserve:
         return self.release(_FOR_OTHERS)
 
     def take_back(self, size: int) -> None:
-        """Grow to `size`, or by all free space if that is less."""
+        """Grow the reserve back to `size`, or as far as the free space allows."""
         size = min(size, self.held + self._files.free(self._path.parent) // _PAGE * _PAGE)
         if size > self.held:
             self._grow(size)
@@ -132,9 +140,10 @@ class Reserve:
 def free_space_for_start(files: Files, directory: Path) -> Iterator[None]:
     """Release a little of the reserve of the log in `directory` if its disk is full.
 
-    The journal takes back the unused part when it is opened. This function does so too if the block
-    fails: a service manager repeats a refused start until the reserve would be gone. It raises
-    nothing itself, since the start reports a journal that is missing, in use or unreadable.
+    The journal takes back the unused part when it is opened. If the block fails, this function
+    takes it back instead. Otherwise a service manager that keeps repeating a failed start would use
+    up the reserve. The function raises no error of its own, since the start reports a journal that
+    is missing, in use or unreadable.
     """
     held = 0
     with contextlib.suppress(OSError):

@@ -25,11 +25,17 @@ from ciphermq.server.journal.format import (
 from ciphermq.server.journal.segments import list_segments, segment_path
 
 _WINDOW: Final = 1 * limits.MIB
-"""Bytes read at once where groups are small: reading payloads too costs less than more calls."""
+"""Bytes read at once where groups are small. Reading their payloads too costs less than making more
+calls.
+"""
 _HEADER_WINDOW: Final = 16 * limits.KIB
-"""Bytes read at once after a skipped payload: a group's header and mostly its whole index."""
+"""Bytes read at once after a payload was skipped. This covers a group's header and usually its
+whole index.
+"""
 _NEAR: Final = 64 * limits.KIB
-"""A shorter distance past the last read counts as reading on, not as a skip."""
+"""If the next read begins less than this far after the buffer's end, it counts as sequential, not
+as a skip.
+"""
 
 
 class ScannedGroup(NamedTuple):
@@ -51,8 +57,9 @@ class Gap(NamedTuple):
     """The offset where good bytes begin again, or the end of the file."""
     reason: str
     followed: bool
-    """Whether something follows that was written only after this place had been good. If so, it is
-    damage; otherwise it is the torn end of the log."""
+    """Whether the log continues with data that could only be written after this place was synced.
+    If so, the gap is damage. Otherwise it is the torn end of the log.
+    """
 
 
 class SegmentScan:
@@ -105,7 +112,8 @@ class SegmentScan:
     def find_group(self, after: int) -> int | None:
         """Return the offset of the next good group header after `after`, or None.
 
-        The marker is secret, so only the journal can have written it, whatever the payloads hold.
+        The marker is secret, so a match can only be a group that the journal wrote, whatever the
+        payloads contain.
         """
         marker = self.header.marker
         at = after + 1
@@ -145,9 +153,9 @@ def walk(
 ) -> Iterator[tuple[SegmentScan, ScannedGroup]]:
     """Iterate over all good groups of the log, in order, with their open segments.
 
-    `on_gap` is called with each bad place, and may end the iteration by raising. With `shrinking` a
-    broker may be using the log and dropping its oldest segments. Segments before `first` are left
-    out.
+    `on_gap` is called with each bad place, and may end the iteration by raising. Pass `shrinking`
+    if a broker may be using the log and dropping its oldest segments. Segments before `first` are
+    left out.
     """
     state = _Order(on_gap)
     segments = [each for each in list_segments(files, directory) if each >= first]
@@ -187,8 +195,8 @@ def _header(scan: SegmentScan, state: _Order, *, last: bool) -> bool:
     try:
         scan.read_header()
     except BadBytes as bad:
-        # A header is synced before any group is written. So it can only be torn in a file without
-        # groups.
+        # A header is synced before any group is written. So a bad header can only be a torn write
+        # if the file has no groups.
         followed = not last or scan.size > BLOCK_SIZE
         try:
             scan.read_header(spare=True)

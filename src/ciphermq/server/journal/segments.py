@@ -25,13 +25,17 @@ _OPEN_READERS: Final = 64
 """How many segments are kept open for reading. That is far below any descriptor limit, and most
 reads are in the oldest segments and the last one."""
 _COPY_OVERHEAD: Final = 48
-"""Bytes that compaction appends for a record beside what is live of it: 32 to deduplicate its
-batch, and the longer meta of a copy."""
+"""The extra bytes that compaction appends for each record, beyond its live bytes: 32 for the
+batch's dedup entry, and the longer meta of a copy.
+"""
 _LEAST_GAIN: Final = 64
-"""On a full disk, compaction begins when it frees a 64th of a segment's size: 1 MiB."""
+"""On a full disk, compaction begins when it would free at least a 64th of a segment's size, which
+is 1 MiB by default.
+"""
 _MAX_COPY_RATIO: Final = 16
-"""Until a whole segment's size is dead, compaction goes through this many bytes at most for each
-byte that it frees."""
+"""While less than a whole segment's size is dead, compaction processes at most this many bytes for
+each byte that it frees.
+"""
 
 
 def segment_path(directory: Path, segment: int) -> Path:
@@ -72,19 +76,18 @@ class ActiveSegment:
         self.fd = fd
         self.header = header
         self.end = end
-        """The offset after its last good group; any bytes beyond it are invalid."""
+        """The offset after the segment's last good group. Any bytes beyond it are invalid."""
         self._written = 0
         self.uncached = 0
         """The offset up to which the kernel was asked to drop its cached copy."""
 
     def uncache(self) -> None:
-        """Let the kernel free all but the last page, which the next write would have to read."""
+        """Drop the file from the kernel's cache, except the last page, which is still written."""
         self.uncached = self.end - self.end % mmap.PAGESIZE
         self._files.uncache(self.fd, self.uncached)
 
     def write(self, buffers: Sequence[Buffer], size: int) -> None:
-        """Write a group of `size` bytes at the end. After an ``OSError`` call `cut` or stop
-        writing."""
+        """Append a group of `size` bytes. After an ``OSError``, call `cut` or stop writing."""
         write_all(self._files, self.fd, buffers, self.end)
         self._written = size
 
@@ -112,7 +115,7 @@ def create_segment(
 ) -> ActiveSegment:
     """Create a segment; its header and name are durable before any group is written to it.
 
-    So a file that is longer than its header block and has a bad header is damaged, not torn.
+    Recovery relies on this: if a file with groups has a bad header, it is damaged, not torn.
     """
     path = segment_path(directory, segment)
     header = new_header(segment, first_sequence)
@@ -170,7 +173,8 @@ class Readers:
     def read_together(self, locations: Sequence[Location]) -> list[bytes] | None:
         """Return payloads of one segment that are near each other, in order, with a single read.
 
-        Returns None if any can't be read: `read` then says which, and why.
+        Returns None if any payload can't be read. The caller then uses `read` to find out which
+        one, and why.
         """
         segment, start, _, _ = locations[0]
         end = locations[-1].offset + locations[-1].length
@@ -236,17 +240,17 @@ class Written(msgspec.Struct, frozen=True):
     """What a group adds to its segment, in bytes unless stated otherwise."""
 
     size: int
-    """The whole group."""
+    """The size of the whole group."""
     snapshot: int
-    """The segment's snapshot, if this group holds it."""
+    """The size of the segment's snapshot, if this group contains it."""
     payloads: int
     """The number of records with a payload."""
     payload_bytes: int
     overhead: int
-    """Headers and metas of the records with a payload."""
+    """The size of the headers and metas of the records with a payload."""
     carried: int = 0
-    """Bytes that compaction wrote and would write again, although they belong to no payload's
-    record.
+    """The size of the records without a payload that compaction wrote, and would have to write
+    again.
     """
 
 
@@ -282,13 +286,14 @@ class _Segment:
 
     @property
     def gain(self) -> int:
-        """The bytes that compacting it frees; nothing if it holds only what compaction wrote."""
+        """The bytes that compacting the segment frees; none if it holds only copies."""
         return self.size - self.fixed - self.live - self.carried - self.records * _COPY_OVERHEAD
 
     def fits(self, available: int, *, begun: bool = False) -> bool:
-        """Whether its live records can be copied in `available` bytes, and leave some for acks.
+        """Whether the live records can be copied into `available` bytes, leaving some for acks.
 
-        To begin takes a larger margin than to go on: a pause leaves copies that free nothing yet.
+        Beginning a compaction needs a larger margin than continuing one (`begun`), because a paused
+        compaction leaves copies that have freed nothing yet.
         """
         if not self.live_records:
             return True
@@ -325,7 +330,9 @@ class SegmentUsage:
         self._all = _Segment()
         self._all.size = self._all.fixed = 0
         self._early: dict[int, tuple[int, int]] = {}
-        """Live payloads of segments that are not known yet, as in `changed`."""
+        """The live records and bytes that `changed` has reported for segments that were not added
+        yet.
+        """
 
     def added(self, segment: int) -> None:
         """Add a new segment, which holds only its header."""
@@ -427,7 +434,7 @@ class SegmentUsage:
         return False
 
     def tail_due(self, *, available: int) -> bool:
-        """Whether to end the only segment of a full disk early, so that it can be dropped.
+        """Whether the log's only segment should be closed early, to drop it on a full disk.
 
         `available` is the space that the next segment and the copies may take.
         """
@@ -437,8 +444,7 @@ class SegmentUsage:
             return only and fits and self._frees_space()
 
     def fits(self, segment: int, available: int) -> bool:
-        """Whether the rest of a segment that is being compacted can be copied in `available`
-        bytes."""
+        """Whether the rest of a segment under compaction can be copied in `available` bytes."""
         with self._lock:
             return self._segments[segment].fits(available, begun=True)
 

@@ -27,7 +27,7 @@ class Problem(msgspec.Struct, frozen=True):
     """Bytes that are lost, as far as is known."""
     reason: str
     lsn: int = 0
-    """The record whose payload is damaged; 0 if the damage is elsewhere."""
+    """The lsn of the record whose payload is damaged, or 0 if the damage is elsewhere."""
 
     def describe(self) -> str:
         """Describe the problem in one line."""
@@ -47,7 +47,9 @@ class JournalCheck(msgspec.Struct, frozen=True):
     problems: list[Problem]
     """Empty if the log is undamaged."""
     torn: Problem | None
-    """A torn end, after a crash or while a broker writes. It is no damage; a start cuts it off."""
+    """The torn end, if there is one after a crash or while a broker writes. This is not damage: the
+    next start cuts it off.
+    """
 
 
 class SegmentStats(msgspec.Struct):
@@ -89,7 +91,8 @@ def verify(
             progress(min(done, total), total)
     after = BoundsFile(files, directory)
     gaps += after.missing_at_start(listed, end)
-    # A running broker may have dropped all that was listed, before it was read.
+    # A running broker may have dropped all listed segments before we read them. The end of the log
+    # then looks missing, so skip that check.
     overtaken = after.bounds is not None and bool(listed) and after.bounds.first > listed[0]
     if not (overtaken and after.bounds != before.bounds):
         lost = before.missing_at_end(listed, end)

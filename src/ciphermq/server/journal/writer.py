@@ -4,8 +4,9 @@ Only one group at a time is written, synced and confirmed; meanwhile the next on
 queue. So at most one group on the disk can be torn, which allows recovery to distinguish a torn end
 from damage.
 
-Even a lone small group is written here, although the hand-offs cost half as much as a fast sync.
-Nothing tells beforehand that a sync will hang, and on the event loop it would stall every client.
+Even a single small group is written in this thread, although handing it over costs half as much as
+a fast sync. There is no way to know in advance that a sync will hang, and on the event loop it
+would stall every client.
 
 A failed sync is final. The kernel may have dropped the pages and marked them clean, so a second
 sync would succeed without having written them. After a failed sync nothing is written or confirmed
@@ -61,7 +62,9 @@ _SYNC_CLASSES: Final = (
     *(0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25),
     *(0.5, 1.0, 2.5, 10.0),
 )
-"""In seconds: from a disk with a battery-backed cache to one that is about to fail."""
+"""The bucket bounds of the sync histogram, in seconds. They range from a disk with a battery-backed
+cache to a disk that is about to fail.
+"""
 
 OnDurable = Callable[[list[tuple[int, Location | None]]], object]
 OnRefused = Callable[[list[int], CipherMQError], object]
@@ -69,11 +72,11 @@ OnFailed = Callable[[CipherMQError], object]
 
 
 class Rotate:
-    """A queue item: later records go to a new segment."""
+    """A command for the writer: put later records into a new segment."""
 
 
 class Drop:
-    """A queue item: delete the oldest segment."""
+    """A command for the writer: delete the oldest segment."""
 
     def __init__(self, segment: int) -> None:
         self.segment = segment
@@ -81,18 +84,18 @@ class Drop:
 
 
 class Probe:
-    """A queue item: look at the disk's free space, and whether the log's ends are there."""
+    """A command for the writer: check the free space, and that the log's files still exist."""
 
 
 class Lend:
-    """A queue item: release a little of the reserve for the catalog."""
+    """A command for the writer: release a little of the reserve for the catalog."""
 
     def __init__(self) -> None:
         self.done: Future[bool] = threads.Future()
 
 
 class Stop:
-    """A queue item: the last one."""
+    """A command for the writer: end the thread."""
 
 
 Item = JournalEntry | Rotate | Drop | Probe | Lend | Stop
@@ -123,14 +126,19 @@ class JournalWriter:
         self.rotations = 0
         """How many segments were begun."""
         self.refunded = 0
-        """Bytes of the records refused in the present segment, which thus don't fill it."""
+        """The size of the records that were refused in the current segment, and so take no space in
+        it.
+        """
         self.short = False
         """Whether records were refused, and the disk has had no space for them since."""
         self.free = 0
-        """Free bytes of the disk, beside the reserve: as last seen, less what was written since."""
+        """The disk's free bytes outside the reserve: the last measurement, minus what was written
+        since.
+        """
         self.resumed = (0, 0)
-        """Set by the owner: the last record whose refusal was reported to everybody concerned, and
-        the first record appended after that."""
+        """Two lsns that the owner sets in `Journal.resume`: the last record whose refusal has been
+        reported to its sender, and the first record appended after that.
+        """
         self.last = last
         """The last group on the disk. The owner may read it at any time."""
         self.groups = 0
@@ -153,7 +161,7 @@ class JournalWriter:
         self._max_group = max_group
         self._held: Item | None = None
         self._last_refused = 0
-        self._refused_size = 0  # of the largest record that was last refused
+        self._refused_size = 0  # the size of the largest record in the last refusal
         self._full = False  # a write found the disk full since the last check
         self._next_check = 0.0
         self._next_remake = 0.0
@@ -253,7 +261,7 @@ class JournalWriter:
             return
 
     def _uncache(self, tail: ActiveSegment) -> None:
-        """Free the kernel's copy of what was written, while consumers get everything from memory.
+        """Drop written data from the kernel's cache, as long as consumers are served from memory.
 
         The next write then uses the same memory, which is still in the processor's cache. That
         saves a third of the CPU time of writing.
@@ -292,7 +300,8 @@ class JournalWriter:
         written = Written(size, snapshot, payloads, payload_bytes, overhead, carried - snapshot)
         self.free -= size
         self._usage.wrote(tail.header.segment, written)
-        # `_size` counts a header for each record, and the group has one for all of them.
+        # `append` counted a group header for each record, but the group has only one. Add the
+        # difference, so that the two counts match.
         self.settled_bytes += size + (len(group) - 1) * GROUP_SIZE
 
     def _rotate(self) -> None:
@@ -324,7 +333,8 @@ class JournalWriter:
             )
             return
         self._record(self._bounds._replace(first=drop.segment + 1))
-        with contextlib.suppress(FileNotFoundError):  # somebody was quicker, and nothing is lost
+        # If someone else has deleted the file already, nothing is lost.
+        with contextlib.suppress(FileNotFoundError):
             self._files.unlink(segment_path(self._directory, drop.segment))
         self._readers.forget(drop.segment)
         self._files.sync_directory(self._directory)
@@ -351,7 +361,8 @@ class JournalWriter:
         try:
             self._reserve.retry(lambda: self._bounds_file.write(bounds), FILE_SIZE)
         except OSError as error:
-            # The log of an older version has no bounds yet, and must be emptied all the same.
+            # A log from an older version has no bounds file yet, and a full disk may have no space
+            # for one. Carry on without it, because clients must be able to empty the queues.
             if error.errno not in NO_SPACE or self._bounds_file.bounds is not None:
                 raise
         self._bounds = bounds
@@ -377,7 +388,8 @@ class JournalWriter:
     ) -> list[JournalEntry]:
         """Free space after a failed write; return the records of `group` to write again."""
         if error.errno not in NO_SPACE:
-            with contextlib.suppress(OSError):  # helps the next start; the first error counts
+            # Try to clean up for the next start, but report the first error.
+            with contextlib.suppress(OSError):
                 tail.cut()
             raise error
         tail.cut()
@@ -425,16 +437,17 @@ class JournalWriter:
         return rest
 
     def _takes_payloads(self, group: list[JournalEntry]) -> bool:
-        """Whether records with payloads may be written.
+        """Whether the records with payloads in `group` may be written.
 
-        That requires free space beyond the reserve, and that no record of `group` can overtake a
-        refused one: space may be free again before the sender of the refused record knows of its
-        refusal.
+        That requires a complete reserve, and that no record of `group` can overtake a refused one.
+        Overtaking is a risk, because space may be free again before the refused record's sender
+        learns of the refusal.
         """
         told, since = self.resumed
         if self._last_refused > told:
             return False
-        # Older records that are never refused, such as acks that were held back, don't count.
+        # Records that were appended before `Journal.resume` could overtake a refused one. Records
+        # that are never refused, such as deferred acks, don't count.
         if group[0].lsn < since and any(
             each.lsn < since and each.payload is not None and not each.essential for each in group
         ):
@@ -449,9 +462,10 @@ class JournalWriter:
         return not self._full
 
     def record_closed(self) -> None:
-        """Record where the log ends, after the thread has ended: no shorter log is this one."""
+        """Record the log's exact end after the thread has ended, so that any loss is noticed."""
         if self.failure is None:
-            with contextlib.suppress(OSError):  # the former bounds hold, as after a crash
+            # If this fails, the former bounds still apply, as after a crash.
+            with contextlib.suppress(OSError):
                 self._record_end(closed=True)
 
     def close(self) -> None:
