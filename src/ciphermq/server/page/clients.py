@@ -120,5 +120,8 @@ def _state(client: MonitoredClient) -> str:
 
 
 def _expiry_ms(client: MonitoredClient) -> int | None:
-    """A revoked certificate has no date here, so that it doesn't come before the urgent ones."""
+    """Return the expiry to show, or None if the certificate is revoked or unknown.
+
+    A revoked certificate gets no date, so that it isn't sorted before the urgent ones.
+    """
     return None if client.certificate is None or client.revoked else client.certificate.not_after_ms

@@ -30,7 +30,7 @@ _RATES: Final = {
 }
 _LENGTHS: Final = {"all": "messages", "unacked": "messages_unacked", "delayed": "messages_delayed"}
 _LOW_DISK: Final = 0.1
-"""The part of its disk that must be free, or the page warns, as the alert rules do."""
+"""The page warns if less than this fraction of the disk is free, as the alert rules do."""
 _ABANDONED_AFTER_MS: Final = 15 * 60 * 1000
 """How long messages may wait before the page warns, as the alert rules do."""
 _MAX_NAMED: Final = 5
@@ -49,7 +49,10 @@ class BrokerPage:
         not_ready: Callable[[], Awaitable[str | None]],
         cluster: ClusterMonitor | None = None,
     ) -> None:
-        """`disk` returns the disk's state, `not_ready` why clients are not served."""
+        """Create the page.
+
+        `disk` returns the disk's state. `not_ready` returns why clients are not served, or None.
+        """
         self._context = context
         self._acceptor = acceptor
         self._tls = tls

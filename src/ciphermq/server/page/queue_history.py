@@ -15,7 +15,7 @@ from ciphermq.server.engine.interface import Engine
 from ciphermq.server.page.scanning import slices
 
 MAX_QUEUES: Final = 10_000
-"""Queues that are sampled without being asked for: sampling them all takes about 1 % of a core."""
+"""Maximum queues that are always sampled. Sampling that many takes about 1 % of a core."""
 
 MAX_OPENED: Final = 100
 """Maximum further queues that are sampled because somebody has opened their page.
@@ -24,8 +24,9 @@ The most recently opened ones are retained.
 """
 
 MAX_SAMPLES: Final = 360_000
-"""Samples of all queues together, 20 MB: an hour of 1,000 busy queues. With more busy queues, each
-has a shorter history."""
+"""Maximum samples of all queues together. They take 20 MB, and cover an hour of 1,000 busy queues.
+With more busy queues, each has a shorter history.
+"""
 
 COLUMNS: Final = (
     "messages_ready",
@@ -35,7 +36,7 @@ COLUMNS: Final = (
     "given",
     "acked",
 )
-"""The members of `QueueInfo` in a sample, after the number of its step."""
+"""The fields of `QueueInfo` that a sample contains, after its step number."""
 
 _WIDTH: Final = 1 + len(COLUMNS)
 
@@ -44,7 +45,7 @@ class QueueHistory:
     """The samples of one engine's queues, taken in steps of equal length."""
 
     def __init__(self, engine: Engine, step: float) -> None:
-        """`step`: the seconds between two calls of `sample`."""
+        """Create the history. `step` is the number of seconds between two calls of `sample`."""
         self._engine = engine
         self._seconds = step
         self._step = 0
@@ -61,7 +62,7 @@ class QueueHistory:
             del self._opened[next(iter(self._opened))]
 
     async def sample(self) -> None:
-        """Take the next step. Deleted queues are forgotten."""
+        """Sample the queues for the next step, and forget deleted queues."""
         step = self._step + 1
         kept: dict[str, array[int]] = {}
         max_samples = max(2, MAX_SAMPLES // max(1, self._busy))
@@ -96,9 +97,9 @@ class QueueHistory:
         return found[::-1]
 
     def rates(self, name: str, metric: str, steps: int = limits.HTTP_HISTORY) -> list[float | None]:
-        """Return by how much a total rose per second in each of these steps."""
+        """Return by how much a total rose per second in each of the last `steps` steps."""
         totals = self.values(name, metric, steps + 1)
-        # A total falls when its queue is deleted and declared again.
+        # A total falls when its queue is deleted and declared again. Show that as a rate of 0.
         return [
             max(0, (after or 0) - (before or 0)) / self._seconds
             for before, after in pairwise(totals)
@@ -110,8 +111,7 @@ class QueueHistory:
 
 
 def _trim(samples: array[int], first_step: int, max_samples: int) -> None:
-    """Drop what exceeds `max_samples` samples, and those that no step from `first_step` on
-    needs."""
+    """Drop the samples beyond `max_samples`, and those too old to matter at `first_step`."""
     at = max(0, len(samples) - max_samples * _WIDTH)
     while at + _WIDTH < len(samples) and samples[at + _WIDTH] <= first_step:
         at += _WIDTH

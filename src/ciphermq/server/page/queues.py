@@ -61,7 +61,9 @@ _PAUSE: Final = PageAction(
 )
 _RESUME: Final = PageAction("resume", "Resume", "Let {} deliver again?")
 _SLOW_AFTER_MS: Final = 60_000
-"""From this age of its oldest message on, the page blames a queue's consumers."""
+"""When a queue's oldest message is older than this, the page reports that the consumers have not
+acked it.
+"""
 _NAME: Final = TableField[QueueInfo]("queue", attrgetter("spec.name"), "name", view="queue")
 _OLDEST: Final = TableField[QueueInfo]("oldest", lambda info: info.oldest_ms or None, "since")
 _LENGTHS: Final = {
@@ -76,7 +78,7 @@ class QueueViews:
     """Creates the views of one broker's queues."""
 
     def __init__(self, context: ServerContext, history: History) -> None:
-        """`history`: the broker's history. The caller updates `samples` at each of its steps."""
+        """Create the views. The caller must update `samples` at each step of `history`."""
         self._context = context
         self._engine = context.engine
         self._history = history
@@ -85,7 +87,7 @@ class QueueViews:
     # --- all queues ---------------------------------------------------------------------------
 
     async def queues(self, query: Mapping[str, str]) -> PageView:
-        """Show the queues, at first those with the most ready messages."""
+        """Show the queues, sorted by default with the most ready messages first."""
         rate = self.samples.rate
         fields: list[TableField[QueueInfo]] = [
             _NAME,
@@ -101,7 +103,8 @@ class QueueViews:
         part = query.get("filter", "")
         found = await find_queues(self._engine, part, dead=False)
         note = ""
-        if "/" not in part and "receipts" not in part:  # such a filter asks for receipt queues
+        # Receipt queues are folded into one line, unless the filter seems to ask for them.
+        if "/" not in part and "receipts" not in part:
             note = _receipts_line(await matching(found, _is_folded))
             found = await matching(found, lambda info: not _is_folded(info))
         empty = "There are no such queues."
@@ -118,7 +121,8 @@ class QueueViews:
         state = self._engine.queue_state(info.spec.name)
         if state is None:
             return ""
-        # Delayed messages are no explanation for the age of others.
+        # If the engine gives no reason, or only delayed messages, that doesn't explain an old
+        # message. So check whether the consumers are slow.
         if state.held_up_by in ("", DELAYED) and (info.consumers or info.messages_unacked):
             since_ms = self._oldest_ms(info)
             if since_ms is not None and since_ms < self._context.now_ms() - _SLOW_AFTER_MS:
@@ -264,7 +268,7 @@ class QueueViews:
         return f"{name} is paused." if paused else f"{name} delivers again."
 
     async def _recorded(self, client: str, command: Request, work: Awaitable[T]) -> T:
-        """Do `work`, and record it as if `client` had sent `command`."""
+        """Await `work`, and record it in the audit trail as if `client` had sent `command`."""
         try:
             result = await work
         except CipherMQError as error:
@@ -279,12 +283,15 @@ def _in_words(count: int) -> str:
 
 
 def _is_folded(info: QueueInfo) -> bool:
-    """Return whether this is a receipt queue. A paused one needs attention, so it keeps its row."""
+    """Return whether this is a receipt queue that the list folds into one summary line.
+
+    A paused receipt queue needs attention, so it keeps its own row.
+    """
     return receipt_queue_owner(info.spec.name) is not None and not info.spec.paused
 
 
 def _receipts_line(queues: list[QueueInfo]) -> str:
-    """Return the line that stands for the services' receipt queues, or "" if there are none."""
+    """Return the summary line for the services' receipt queues, or "" if there are none."""
     if not queues:
         return ""
     waiting = sum(info.messages_ready + info.messages_unacked for info in queues)

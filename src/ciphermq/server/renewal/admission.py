@@ -1,8 +1,8 @@
-"""Checks the dates of a handshake in OpenSSL's place.
+"""Checks the dates of a peer's certificate and of the CRL when OpenSSL doesn't.
 
 An expired client must reach the broker to get its next certificate, and the CA must reach a broker
-whose CRL has expired. OpenSSL can only refuse them. So with self-renewal it ignores dates, and this
-module decides who is refused, who may only renew, and who is served.
+whose CRL has expired. OpenSSL would refuse both connections. So with self-renewal OpenSSL is told
+to ignore dates, and this module decides who is refused, who may only renew, and who is served.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from ciphermq.errors import AccessRefused, CertificateError, ReceiverFault, Refu
 def why_only_renewal(verifier: ChainVerifier, der: bytes, now_ms: int) -> Refused | None:
     """Return why the peer with this certificate may only renew; None if it may do everything.
 
-    TLS has verified the certificate but for its dates. Raises `CertificateError` if the peer may
-    not even renew.
+    TLS has already verified everything about the certificate except its dates. Raises
+    `CertificateError` if the peer may not even renew.
     """
     certificate = names.load(der)
     begin_ms, end_ms = dates.validity_ms(certificate)
@@ -56,7 +56,7 @@ def _valid_issuers(
     verifier: ChainVerifier, certificate: x509.Certificate, now_ms: int
 ) -> list[x509.Certificate]:
     found = [each for each in verifier.authorities if each.subject == certificate.issuer]
-    if len(found) > 1:  # otherwise TLS has verified this signature
+    if len(found) > 1:  # with a single candidate, TLS has verified the signature
         found = [each for each in found if names.issued_by(certificate, each)]
     return [each for each in found if now_ms in range(*dates.validity_ms(each))]
 

@@ -1,4 +1,4 @@
-"""Keeps requests for the CA, and its answers for their holders."""
+"""Stores renewal requests until the CA fetches them, and its answers until their holders do."""
 
 from __future__ import annotations
 
@@ -25,15 +25,16 @@ from ciphermq.server.catalog.interface import Catalog
 
 _PAGE: Final = 100
 _REWRITE_MS: Final = 600_000
-"""A stored request is replaced only by one that is this much later. Each write is synced, and a
-holder may have many processes."""
+"""A stored request is replaced only by a request that was made this much later. That limits writes:
+each one is synced, and a holder may have many processes that all ask.
+"""
 _MAX_REFUSAL: Final = 500
 
 _log = get_logger("server")
 
 
 class RenewalDesk:
-    """Requests and answers in the catalog. Each method raises `CatalogError` if that fails."""
+    """Stores requests and answers in the catalog. Methods raise `CatalogError` if it fails."""
 
     def __init__(
         self,
@@ -50,10 +51,12 @@ class RenewalDesk:
     # --- for holders ----------------------------------------------------------------------------
 
     async def ask(self, client: str | None, data: bytes) -> RenewalAnswer:
-        """Store the request of `client`, or with None of this server, and return what waits for it.
+        """Store a renewal request, and return the CA's answer if one is waiting.
 
-        Raises `AccessRefused` for another's request or a revoked certificate, and `BadRequest` for
-        one that is malformed, forged or replayed.
+        `client` is the client that asks, or None if this server asks for its own certificate.
+
+        Raises `AccessRefused` for another client's request or a revoked certificate, and
+        `BadRequest` for a request that is malformed, forged or replayed.
         """
         request, now_ms = self._checked(client, data), self._now_ms()
         holder = holder_of(request.certificate)
@@ -96,7 +99,7 @@ class RenewalDesk:
     # --- for the CA -----------------------------------------------------------------------------
 
     async def waiting(self, after: str) -> RenewalPage:
-        """Return the next requests that still count, and the stored answers."""
+        """Return the page of valid requests and stored answers that follows the holder `after`."""
         rows, found = await self._catalog.renewals.rows(after, _PAGE), []
         for row in rows:
             with suppress(CertificateError):
@@ -142,7 +145,7 @@ class RenewalDesk:
 
 
 def _newer(answer: bytes, present: x509.Certificate, now_ms: int) -> tuple[x509.Certificate, ...]:
-    """The certificates of a stored answer, if they are valid and later than `present`."""
+    """Return a stored answer's certificates if they are valid and newer than `present`."""
     try:
         found = parse_answer(answer)
     except CertificateError:

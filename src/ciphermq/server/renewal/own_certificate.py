@@ -1,6 +1,7 @@
-"""Renews the server's own certificate, by the same requests as a client's.
+"""Renews the server's own certificate, with the same kind of request that clients use.
 
-They go through the catalog, so the CA need reach only one of the servers that share it.
+The requests go through the catalog, so the CA needs to reach only one of the servers that share the
+catalog.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.server.tls_state import TlsState, first_certificate
 
 SERVER_RENEWAL_POLL: Final = 60.0  # limit
-"""How often a server whose certificate is in its last third looks for the next one."""
+"""Seconds between a server's checks for its renewed certificate, once the current certificate is in
+the last third of its lifetime.
+"""
 
 _log = get_logger("server")
 
@@ -42,7 +45,10 @@ class OwnCertificate:
         spare: Path,
         now_ms: Callable[[], int],
     ) -> None:
-        """`spare`: the file for a renewed certificate if `files.cert_path` can't be written."""
+        """Create the renewer.
+
+        `spare` is the file for a renewed certificate if `files.cert_path` can't be written.
+        """
         self._desk = desk
         self._tls = tls
         self._files = files
@@ -55,16 +61,19 @@ class OwnCertificate:
     async def watch(self) -> None:
         """Check regularly, until cancelled."""
         task = asyncio.current_task()
-        # If a connection breaks while it is cancelled, the catalog raises that error instead.
+        # Don't rely on `CancelledError` to end the loop: if a database connection breaks during the
+        # cancellation, the catalog raises its own error instead.
         while task is not None and not task.cancelling():
             await self.check()
             if not task.cancelling():
                 await asyncio.sleep(SERVER_RENEWAL_POLL)
 
     async def check(self, holder: str | None = None) -> None:
-        """Ask, or take the answer, if the certificate is due. Failures are logged.
+        """If the certificate is due, request a renewal or install the CA's answer.
 
-        `holder`: do so only if that is this server.
+        Failures are logged.
+
+        If `holder` is given, nothing happens unless it names this server.
         """
         if holder not in {None, renewal_request.holder_of(self._tls.current.certificate)}:
             return
@@ -102,13 +111,18 @@ class OwnCertificate:
         return renewal_request.make(signer, [state.certificate], self._now_ms())
 
     def _store(self, new: x509.Certificate) -> None:
-        """Prefer `cert_path`, which backups and older releases read."""
+        """Write the new certificate to `cert_path` if possible, or else to the spare file.
+
+        `cert_path` is preferred, because backups and older releases read only that file.
+        """
         path = self._files.cert_path
-        with suppress(OSError):  # a read-only mount
-            # The file need not have the loaded certificate: the last one may be in the spare file.
+        with suppress(OSError):  # the file may be on a read-only mount
+            # Read the file again. It may not contain the certificate in use, which can come from
+            # the spare file.
             stored = first_certificate(certificate_file.in_use(path, self._now_ms()))
             is_own = renewal_request.holder_of(stored) == renewal_request.holder_of(new)
-            # A link, or a file that has been replaced meanwhile, is somebody else's.
+            # Don't overwrite a symlink, or a file that was replaced in the meantime: someone else
+            # manages those.
             if is_own and not path.is_symlink() and not renewal_request.is_later(stored, new):
                 certificate_file.replace(path, new)
                 return

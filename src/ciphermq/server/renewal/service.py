@@ -1,4 +1,4 @@
-"""Admits peers that may only renew, and serves them: the CA's command, and expired clients."""
+"""Serves peers that may only renew certificates: the CA's renewal command, and expired clients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from ciphermq.transport.tls_connection import TlsConnection
 from ciphermq.version import SOFTWARE
 
 RENEWAL_SESSION: Final = 60.0  # limit
-"""How long a client that may only renew can stay connected."""
+"""Seconds for which a client that may only renew its certificate can stay connected."""
 
 _AGENT_SESSION: Final = 3600.0
 _OPEN_TO_ALL: Final = (frames.CrlGet, frames.CrlPut, frames.RenewalAsk)
@@ -34,7 +34,7 @@ _log = get_logger("server")
 
 
 class RenewalService:
-    """Stands between the acceptor and the sessions."""
+    """Decides for each new connection whether it gets a normal session or a `RenewalSession`."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class RenewalService:
         own: OwnCertificate,
         refused: Callable[[str, CipherMQError], None],
     ) -> None:
-        """`refused` records a refused peer, by its address."""
+        """Create the service. `refused` is called with a refused peer's address and the error."""
         self.context = context
         self.own = own
         self.refused = refused
@@ -61,13 +61,13 @@ class RenewalService:
         return why_only_renewal(self._tls.verifier(), certificate, self.context.now_ms())
 
     def before(self, start: StartSession) -> StartSession:
-        """Return `start` for those peers alone that may do everything."""
+        """Wrap `start`, so that it is only called for peers that aren't restricted to renewal."""
         return partial(self._start, start)
 
     def _start(self, start: StartSession, connection: TlsConnection, client: str) -> None:
         try:
             why = self._why_only_renewal(connection.peer_certificate)
-        except CertificateError as error:  # a date has passed since `check_client`
+        except CertificateError as error:  # something has expired since `check_client`
             why = AccessRefused(str(error))
         certificate = names.load(connection.peer_certificate)
         is_agent = names.is_renewal_agent(certificate)
@@ -76,9 +76,10 @@ class RenewalService:
         if why is None:
             start(connection, client)
         elif connection.protocol is None:
-            connection.abort(why)  # 1.x
+            connection.abort(why)  # a 1.x client can't renew
         else:
-            # The certificate of a run that is over gives no right to list requests.
+            # The CA's command has a short-lived certificate for each run. Once that has expired, it
+            # gives no right to list requests.
             ended = self.context.now_ms() >= dates.validity_ms(certificate)[1]
             RenewalSession(self, connection, client, why, is_agent=is_agent and not ended)
 
@@ -89,7 +90,7 @@ class RenewalService:
 
 
 class RenewalSession:
-    """A connection for CRLs and renewals alone, with one request at a time."""
+    """A session that only serves CRLs and renewals, one request at a time."""
 
     def __init__(
         self,
@@ -100,7 +101,7 @@ class RenewalSession:
         *,
         is_agent: bool,
     ) -> None:
-        """`why` is the answer to everything else."""
+        """Start the session. `why` is the error for any frame that the peer may not send."""
         self._service = service
         self._context = service.context
         self._client = client
@@ -115,7 +116,7 @@ class RenewalSession:
         self._connection.attach(self._on_frame, self._on_lost)
 
     def end(self, error: Refused) -> asyncio.Task[None] | None:
-        """Close the connection, and return the request that is still being handled."""
+        """Close the connection, and return the task of the request in progress, if any."""
         self._connection.attach(lambda _: None, self._on_lost)
         self._connection.fail(error)
         return self._task
@@ -163,7 +164,7 @@ class RenewalSession:
     async def _result(self, frame: Request) -> Any:
         desk, own = self._context.renewals, self._service.own
         if isinstance(frame, frames.RenewalList):
-            await own.check()  # a CRL that has just come may have switched renewals on
+            await own.check()  # A CRL that has just arrived may have switched self-renewal on.
             return await desk.waiting(frame.after)
         if isinstance(frame, frames.RenewalPut):
             await desk.answer(frame.holder, frame.certificates, frame.refusal)

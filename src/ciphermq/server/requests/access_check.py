@@ -34,7 +34,7 @@ _NEEDED: Final = {
     ("queue", "dead-letter"): (Action.DEAD_LETTER,),
     ("queue", "administer"): (Action.PURGE, Action.PEEK, Action.BIND, Action.DELETE),
 }
-"""What must be allowed for each action of a rule, on an object that exists."""
+"""For each action in a rule, the `Action` values that must be allowed on an existing object."""
 
 
 async def check_access(context: ServerContext, client: str, frame: CheckAccess) -> dict[str, Any]:
@@ -56,7 +56,7 @@ async def check_access(context: ServerContext, client: str, frame: CheckAccess) 
 async def _decide(
     context: ServerContext, client: str, action: str, wanted: ObjectPattern
 ) -> Decision:
-    """Return the first refusal among the needed actions; if there is none, why they are allowed."""
+    """Return the decision for the first needed action that is refused, or else for the first."""
     try:
         needed, resource = await _meant(context, client, action, wanted)
     except AccessRefused as error:
@@ -65,7 +65,8 @@ async def _decide(
     decision = next((each for each in decisions if not each.allowed), decisions[0])
     if not decision.rule:
         return decision
-    # One rule must grant all needed actions, and on an inbox most of them take `administer`.
+    # The suggested rule must grant all needed actions. On an inbox, most of them require
+    # `administer`.
     rights = [RIGHTS.get((each, resource.kind)) for each in needed]
     suffices = all(each and action in (each.grants or ()) for each in rights)
     rule = context.access.rule_for(client, action if suffices else "administer", resource)

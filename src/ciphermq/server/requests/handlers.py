@@ -12,7 +12,9 @@ from ciphermq.server.context import ServerContext
 from ciphermq.server.requests import access_check, keys, listings, messages, monitoring, topology
 
 RequestHandler = Callable[[ServerContext, str, Any], Awaitable[Any]]
-"""Handles a client's frame; returns the answer's `result` or raises `Refused`."""
+"""A function that handles a client's request. It returns the answer's `result`, or raises
+`Refused`.
+"""
 
 
 HANDLERS: Final[Mapping[FrameType, RequestHandler]] = {

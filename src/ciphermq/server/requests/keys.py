@@ -49,7 +49,7 @@ async def key_get(context: ServerContext, client: str, frame: KeyGet) -> bytes:
     record = await context.keys.get(frame.client)
     context.keys.restored.check(frame.client, record, frame.revoked_ms)
     if frame.client == client and context.engine.queue(client) is None:
-        # A client that hears this registers its record again, which makes a new inbox.
+        # On this error the client registers its record again, which creates a new inbox.
         raise NotFound(f"the inbox of {client!r} was deleted: register its key again")
     return b"" if frame.known and sha256(record).digest() == frame.known else record
 
@@ -69,7 +69,7 @@ async def crl_put(context: ServerContext, client: str, frame: CrlPut) -> bool:
 
 
 async def renewal_ask(context: ServerContext, client: str, frame: RenewalAsk) -> RenewalAnswer:
-    """Keep the client's request for the CA, and return its newer certificates, if there are any."""
+    """Store the client's request for the CA, and return any renewed certificates."""
     context.access.require(client, Action.RENEW, Resource(ResourceKind.CLIENT, client, client))
     return await context.renewals.ask(client, frame.signed)
 
@@ -77,5 +77,5 @@ async def renewal_ask(context: ServerContext, client: str, frame: RenewalAsk) ->
 async def renewals_of_the_ca(
     context: ServerContext, client: str, frame: RenewalList | RenewalPut
 ) -> None:
-    """Refuse: no client has this right. The CA's command gets a `RenewalSession`."""
+    """Refuse a request that only the CA's command may send, in its `RenewalSession`."""
     context.access.require(client, Action.RENEW, Resource(ResourceKind.ALL_CERTIFICATES))

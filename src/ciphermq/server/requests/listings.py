@@ -99,9 +99,9 @@ async def list_rows(context: ServerContext, client: str, frame: List) -> list[Ro
     if source is None:
         raise BadRequest(f"can't list {frame.what!r}; there are: {', '.join(_LISTS)}")
     if frame.what == "queues" and frame.exact:
-        # Receivers ask this often, so it must not take longer with more queues.
+        # Receivers often ask for one queue, so look it up instead of listing all queues.
         items = _listed(context, filter(None, [context.engine.queue(frame.prefix)]))
-    elif frame.what == "bindings":  # each subscriber asks this often
+    elif frame.what == "bindings":  # subscribers ask this often, so filter early
         items = _bindings(context, frame.prefix)
     else:
         payloads = await context.engine.payloads(frame.prefix) if frame.what == "queues" else []
@@ -121,7 +121,8 @@ async def list_rows(context: ServerContext, client: str, frame: List) -> list[Ro
 
 
 async def _add_ages(context: ServerContext, frame: List, rows: list[Row]) -> None:
-    if not frame.exact:  # a receiver's frequent question must not take a pass over deliveries
+    # Skip the age for an exact query: receivers ask often, and it takes a pass over all deliveries.
+    if not frame.exact:
         for row in rows:
             row["oldest_message_ms"] = context.engine.oldest_message_ms(row["name"])
     if frame.sealed_since_ms is not None:
@@ -129,6 +130,7 @@ async def _add_ages(context: ServerContext, frame: List, rows: list[Row]) -> Non
         absent = {name for name in names if context.engine.queue(DEAD_PREFIX + name) is None}
         found = await context.engine.oldest_sealed(names, max(0, frame.sealed_since_ms))
         for row, oldest in zip(rows, found, strict=True):
-            # A batch may have moved meanwhile to a new dead-letter queue, which has no row.
+            # A batch may have moved in the meantime to a new dead-letter queue, which has no row
+            # here. The result is then incomplete.
             moved = row["name"] in absent and context.engine.queue(DEAD_PREFIX + row["name"])
             row.update(oldest_sealed_ms=oldest.at_ms, sealed_complete=oldest.complete and not moved)

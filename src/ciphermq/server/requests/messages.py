@@ -37,7 +37,7 @@ async def purge(context: ServerContext, client: str, frame: Purge) -> int:
 
 
 async def peek(context: ServerContext, client: str, frame: Peek) -> list[Row]:
-    """Return what the broker can read of a queue's first batches, which it has no keys for."""
+    """Describe a queue's first batches from their headers. The broker can't decrypt them."""
     context.access.require(client, Action.PEEK, context.queue(frame.queue))
     if not 1 <= frame.batches <= limits.MAX_PEEK:
         raise BadRequest(f"can't peek {frame.batches} batches; 1 to {limits.MAX_PEEK} are allowed")
@@ -45,7 +45,7 @@ async def peek(context: ServerContext, client: str, frame: Peek) -> list[Row]:
     if min(offset, skipped, pos) < 0 or offset > sys.maxsize:
         raise BadRequest(f"can't peek from {frame.start}: a number is out of range")
     found = await context.engine.peek(frame.queue, batches=frame.batches, offset=offset, pos=pos)
-    if found and found[0].pos != pos:  # the batch that was partly listed has left
+    if found and found[0].pos != pos:  # the partly listed batch has left the queue
         skipped = 0
     return [
         _peeked(part) if frame.start is None else {**_peeked(part), "next": after}
@@ -54,7 +54,7 @@ async def peek(context: ServerContext, client: str, frame: Peek) -> list[Row]:
 
 
 def _parts(found: list[Peeked], offset: int, skipped: int) -> Iterator[tuple[Peeked, list[int]]]:
-    """Yield the batches by reason, each part with the `Peek.start` of what follows it."""
+    """Split batches by dead-letter reason; yield each part with the next part's `Peek.start`."""
     for at, batch in enumerate(found, offset):
         parts = _by_reason(batch)
         next_batch = [at + 1, 0, batch.pos + 1 if batch.pos else 0]
@@ -64,7 +64,7 @@ def _parts(found: list[Peeked], offset: int, skipped: int) -> Iterator[tuple[Pee
 
 
 def _by_reason(found: Peeked) -> list[Peeked]:
-    """Return a batch once for each reason for which messages of it are dead letters."""
+    """Split a batch into one part for each reason why its messages are dead letters."""
     if found.dead is None:
         return [found]
     parts = split_reasons(found.dead, found.live)
@@ -107,7 +107,8 @@ def _require_redrive(context: ServerContext, client: str, queue: str) -> Redrive
     context.access.require(client, Action.REDRIVE, dead)
 
     def check(target: QueueSpec) -> None:
-        # A dead letter knows its queue by name only, and another client may have that name by now.
+        # A dead letter knows its original queue only by name, and that name may belong to another
+        # client by now.
         if target.owner != dead.owner:
             context.dead_letters.require(client, queue, target)
 
@@ -115,8 +116,9 @@ def _require_redrive(context: ServerContext, client: str, queue: str) -> Redrive
 
 
 async def read_dead(context: ServerContext, client: str, frame: DeadRead) -> Row:
-    """Return the sealed batch that has a dead letter, which stays in its queue."""
-    # The right to peek is not enough: it shows headers, and has never given the ciphertext.
+    """Return the sealed batch that contains a dead letter, without removing it."""
+    # This needs the right to consume. The right to peek only shows headers, and has never included
+    # the ciphertext.
     context.access.require(client, Action.CONSUME, context.queue(frame.queue))
     broker_id = _broker_id(frame)
     found, sealed = await context.engine.read_dead(frame.queue, broker_id)

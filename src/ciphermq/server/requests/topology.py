@@ -29,7 +29,10 @@ from ciphermq.server.context import ServerContext, exchange_resource
 
 
 async def declare(context: ServerContext, client: str, frame: Declare) -> str | None:
-    """Create a queue or an exchange, which the client will own; or name a reply queue to reuse."""
+    """Create a queue or an exchange, which the client will own.
+
+    If the client can reuse a returned reply queue instead, that queue's name is returned.
+    """
     if (frame.queue is None) == (frame.exchange is None):
         raise BadRequest("a declaration must name one queue or one exchange")
     if frame.queue is not None:
@@ -57,7 +60,7 @@ def _unused_reply_queue(context: ServerContext, client: str, members: dict[str, 
 
 
 async def _check_route(context: ServerContext, client: str, route: MessageRoute) -> None:
-    """Raise what would be raised for a message of the client that takes this route."""
+    """Raise the error that the client would get for a message with this route, if any."""
     header = Header(
         sender=client,
         certificate_sha256=b"",
@@ -84,7 +87,8 @@ async def _declare_queue(context: ServerContext, client: str, members: dict[str,
     if spec.dead_letter_exchange is not None:
         _check_dead_letters(context, client, spec)
     if context.engine.queue(spec.name) is None:
-        # An earlier queue of this name may have left its dead-letter queue, with its own owner.
+        # An earlier queue of this name may have left a dead-letter queue that another client owns.
+        # The new queue's dead letters would go there.
         left = context.engine.queue(DEAD_PREFIX + spec.name)
         if left is not None:
             context.dead_letters.require(client, spec.name, left.spec)
@@ -97,15 +101,16 @@ async def _declare_queue(context: ServerContext, client: str, members: dict[str,
 def _check_dead_letters(context: ServerContext, client: str, spec: QueueSpec) -> None:
     """Check that the client may publish where its queue's dead letters go.
 
-    The broker publishes them there on the client's behalf. `DeadLetterPolicy` decides later which
-    queues take them.
+    The broker publishes the dead letters on the client's behalf. `DeadLetterPolicy` decides later
+    which queues take them.
     """
     name = spec.dead_letter_exchange or ""
     if name or context.access.default_exchange_open:
         context.access.require(client, Action.PUBLISH, context.exchange(name))
         return
     if not spec.dead_letter_key:
-        # The routing key of each dead letter would select its queue, and senders choose that key.
+        # Without a fixed key, each dead letter's own routing key would select its queue, and
+        # senders choose that key.
         raise AccessRefused(
             f"queue {spec.name!r} can't have its dead letters go through the default exchange, "
             "which is closed here, without a dead_letter_key that names their queue"
@@ -124,7 +129,8 @@ def _spec(
 ) -> Any:
     """Return the specification in a DECLARE.
 
-    Unlike in frames, an unknown member is an error: a misspelt limit must not be ignored.
+    An unknown field is an error here, unlike in frames, because a misspelt limit must not be
+    ignored.
     """
     known = _MEMBERS[kind] - decided - {"declared", "paused"}
     unknown = sorted(set(members) - known)
@@ -176,7 +182,8 @@ def _dead_letter_route(spec: QueueSpec) -> tuple[str | None, str | None]:
 
 def _check_new_route(context: ServerContext, client: str, spec: QueueSpec) -> None:
     """Check that the client may change where a queue's dead letters go."""
-    # Dead letters go with the rights of the queue's owner, which nobody else may borrow.
+    # Dead letters are routed with the rights of the queue's owner. Another client that changed the
+    # route would be borrowing those rights.
     if client != spec.owner and not context.access.is_administrator(client):
         raise AccessRefused(
             f"{client!r} may not change where the dead letters of {spec.name!r} go: only its "
@@ -193,12 +200,14 @@ async def delete(context: ServerContext, client: str, frame: Delete) -> int:
     if frame.queue is not None:
         context.access.require(client, Action.DELETE, context.queue(frame.queue))
         if frame.reuse and context.reply_queues.keeps(frame.queue):
-            # Not an administrator's or another client's word: the queue may still be in use.
+            # Only the queue's own client may return it for reuse. If an administrator or another
+            # client could, the queue might still be in use.
             if reply_queue_owner(frame.queue) != client or not context.engine.queue(frame.queue):
                 raise NotFound(f"{client!r} has no reply queue {frame.queue!r}")
             context.reply_queues.keep(frame.queue)
             return 0
-        # A group's record goes first: if the broker ends in between, the client can repeat this.
+        # Delete a group's record before its queue. If the broker stops in between, the queue still
+        # exists, so the client can repeat the request.
         if not (frame.if_empty or frame.if_unused):
             await context.keys.delete_group(frame.queue)
         lost = await context.engine.delete_queue(

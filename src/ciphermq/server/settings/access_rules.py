@@ -186,8 +186,8 @@ class AccessSection(Section):
     @classmethod
     def _check_groups(cls, groups: dict[str, tuple[str, ...]]) -> dict[str, tuple[str, ...]]:
         for name, members in groups.items():
-            # Below [access.groups] every key is taken as a group, so a key of [access] there would
-            # have no effect.
+            # TOML takes every key below [access.groups] as a group. A setting of [access] that is
+            # written there by mistake would silently have no effect.
             if name in AccessSection.model_fields:
                 raise ValueError(f"{name!r} is a key of [access]: write it above [access.groups]")
             if not _GROUP_NAME.fullmatch(name):

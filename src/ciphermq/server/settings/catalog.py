@@ -95,11 +95,15 @@ class DatabaseSection(Section):
 
     @property
     def hosts(self) -> tuple[Address, ...]:
-        """Each host with its port. A malformed one stays as it is, and can't be reached."""
+        """Each host with its port.
+
+        A malformed host is passed on unchanged, and fails to connect.
+        """
         if self.host.startswith("/") or "@" in self.host or "=" in self.host:
-            # A directory, a URL or a connection string: a password in it must not be taken apart.
+            # This is a directory, a URL or a connection string. Don't split it, because pieces of a
+            # password in it could then appear in messages.
             return (Address(self.host, self.port),)
-        # The environment may have a list as it is written in the file.
+        # An environment variable may contain a TOML list, as it would be written in the file.
         text = re.sub(r"""^\s*\[\s*["']|["']\s*,?\s*\]\s*$""", "", self.host)
         entries = re.findall(r"""[^\s,"']+""", text) or [self.host]
         return tuple(dict.fromkeys(_address(entry, self.port) for entry in entries))
@@ -120,8 +124,10 @@ class DatabaseSection(Section):
         return self.host.startswith("/") or all(is_loopback(each.host) for each in self.hosts)
 
     def secret(self) -> str | None:
-        """Return the password; raise `ConfigError` if its file can't be read, and
-        `KeyServiceFailed` if its command fails."""
+        """Return the password, or None if there is none.
+
+        Raises `ConfigError` if its file can't be read, and `KeyServiceFailed` if its command fails.
+        """
         return secret_of(
             "database.password", self.password, self.password_path, self.password_command
         )
@@ -159,7 +165,7 @@ class EncryptionSection(Section):
     _absent = field_validator("aes_key", "aes_key_path", mode="before")(none_when_empty)
 
     def key(self) -> bytes:
-        """Return the key's 32 bytes; raise `ConfigError`, without the value, if it is invalid."""
+        """Return the key's 32 bytes. If it is invalid, raise `ConfigError` without showing it."""
         text = secret_of("encryption.aes_key", self.aes_key, self.aes_key_path)
         if not text:
             raise ConfigError(

@@ -1,8 +1,8 @@
 """Warnings about connections to RabbitMQ and PostgreSQL that cross a network without verified TLS.
 
-Whoever can answer in their place gets the password and is then trusted like the broker: they can
-drop, delay and replay batches, and read the metadata. Nothing here connects or resolves a name, so
-a host counts as local only if its spelling says so.
+An attacker who can pose as one of these services gets the password and the broker's trust, and can
+then drop, delay and replay batches, and read the metadata. Nothing here connects or resolves a
+name, so a host counts as local only if its name or address is a loopback one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ def rabbitmq_warnings(settings: ServerSettings) -> Iterator[str]:
 
     With ``engine.tls`` certificates and names are always verified."""
     engine = settings.engine
-    # With a database, the embedded engine logs in too: it looks for messages that a move has left.
+    # With a database, even the embedded engine connects to RabbitMQ, to look for messages that a
+    # move has left behind.
     connects = engine.kind == "rabbitmq" or settings.database is not None
     remote = [str(node) for node in engine.addresses if not is_loopback(node.host)]
     if connects and remote and not engine.tls:

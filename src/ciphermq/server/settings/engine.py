@@ -40,7 +40,7 @@ _Nodes = Annotated[tuple[_Node, ...], NoDecode, BeforeValidator(parse_names)]
 
 
 def _management_url(text: str) -> str:
-    """Return the URL of a management API without ``/api``; it may be copied from a browser."""
+    """Normalise a management API's URL, which may be copied from a browser, to omit ``/api``."""
     if "@" in text:
         raise ValueError("leave out user and password: engine.user and engine.password are used")
     try:
@@ -133,8 +133,10 @@ class EngineSection(Section):
         ]
 
     def secret(self) -> str:
-        """Return the password, from the setting, its file or its command; raise `ConfigError` if it
-        is missing, and `KeyServiceFailed`."""
+        """Return the password from the setting, its file or its command.
+
+        Raises `ConfigError` if it is missing, and `KeyServiceFailed` if its command fails.
+        """
         secret = secret_of(
             "engine.password", self.password, self.password_path, self.password_command
         )

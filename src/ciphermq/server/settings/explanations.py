@@ -37,7 +37,8 @@ def explain(error: ValidationError, path: Path, text: str) -> str:
         if fault["type"] != "too_short"
         or not any(_is_within(other["loc"], fault["loc"]) for other in found)
     ]
-    # A mistyped key is unknown, and the right one is missing: the first says more.
+    # A mistyped key causes two errors: it is unknown, and the right key is missing. Report the
+    # unknown key first, because that error says more.
     faults.sort(key=lambda fault: fault["type"] == "missing")
     more = (
         f" (and {len(faults) - 1} more fault{'s' if len(faults) > 2 else ''})"
@@ -104,7 +105,10 @@ def _describe_entry(fault: ErrorDetails, kind: type[Section], path: Path, text: 
 
 
 def _find_entry_line(text: str, name: str, place: int, member: str) -> int | None:
-    """Return the line of a table's key, or else of its header; None for an inline table."""
+    """Return the line of the key `member` in the `place`-th table ``[[name]]``.
+
+    If the key is absent, this is the line of the table's header. An inline table gives None.
+    """
     found, count = None, 0
     for number, line in enumerate(text.splitlines(), 1):
         if line.lstrip().startswith("["):
@@ -120,12 +124,12 @@ def _find_entry_line(text: str, name: str, place: int, member: str) -> int | Non
 
 
 def locate(location: list[str], path: Path, text: str) -> str:
-    """Return a setting's environment variable, or the file and, if it is found, the line."""
+    """Return where a setting comes from: its environment variable, or the file and line."""
     variable = ENVIRONMENT_PREFIX + ENVIRONMENT_DELIMITER.join(location).upper()
     for name in os.environ:
         if name.upper() == variable:
             return f"environment variable {name}"
-    # In files of 1.x up to 1.2 keys are not in sections.
+    # In files of CipherMQ 1.2 and older, keys are not in sections. So also try the bare key.
     line = _find_line(text, location) or _find_line(text, location[-1:])
     return f"{path}, line {line}" if line else str(path)
 

@@ -1,7 +1,8 @@
 """Finds settings that are valid, but can't have the effect that was meant.
 
 They are warnings and not errors, because a server that started with such a file must go on
-starting. A key that has its default value is never reported: ``config show`` writes them all.
+starting. A key that has its default value is never reported, because ``config show`` writes out
+every key.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def ineffective_settings(settings: ServerSettings, environment: Mapping[str, str
         yield from _unused("audit", settings.audit, "audit.enabled is false", but="enabled")
     if settings.token is not None and settings.storage.at_rest_key_path is None:
         yield "[token] has no effect: it unwraps storage.at_rest_key_path, which is empty"
-    # A file of 1.x must name every log file, and tls_1_2 is implied in it.
+    # Skip these checks for a file of 1.x, which must name every log file and implies tls_1_2.
     if settings.server.connection_type is None:
         yield from _logging(settings.logging)
         if not settings.one_x.enabled:
@@ -49,8 +50,10 @@ def ineffective_settings(settings: ServerSettings, environment: Mapping[str, str
 
 
 def empty_values(values: Mapping[str, Any], environment: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each empty value without a documented meaning. A template leaves one
-    where a variable is missing. `values` is the parsed file."""
+    """Yield a warning for each empty value that has no documented meaning.
+
+    A template leaves an empty value where a variable is missing. `values` is the parsed file.
+    """
     variables = {name.upper(): value for name, value in environment.items()}
     for name, section in sections().items():
         given = values.get(name)
@@ -134,7 +137,8 @@ def _listeners(settings: ServerSettings) -> Iterator[str]:
 
 def _engine(engine: EngineSection, *, has_database: bool) -> Iterator[str]:
     if engine.kind == "embedded":
-        # After a move back from RabbitMQ the keys stay, so that messages left there are found.
+        # After a move back from RabbitMQ, its settings stay in the file, so that messages left
+        # there are found. Don't warn in that case.
         if not (has_database and "kind" in engine.model_fields_set):
             why = 'the queues are in the journal; for RabbitMQ set engine.kind = "rabbitmq"'
             yield from _unused("engine", engine, why)
@@ -183,7 +187,7 @@ def _logging(logging: LoggingSection) -> Iterator[str]:
 
 
 def _environment(environment: Mapping[str, str]) -> Iterator[str]:
-    """Find overrides that have one underscore, or a dot, between section and key."""
+    """Warn of variables that separate section and key by one underscore or a dot, not two."""
     meant = {
         f"{ENVIRONMENT_PREFIX}{name}{mark}{key}".upper(): (
             f"{ENVIRONMENT_PREFIX}{name}{ENVIRONMENT_DELIMITER}{key}".upper()

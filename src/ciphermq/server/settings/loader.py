@@ -37,13 +37,15 @@ from ciphermq.server.settings.server import (
 )
 
 _WRITTEN: Final = "logging"
-"""The section whose files the server creates itself."""
+"""The section whose files need not exist, because the server creates them."""
 
 V1_MARK: Final = "connection_type"
 """The key that only a file of 1.x contains: in ``[server]``, or outside any section up to 1.2."""
 
 SettingsConverter = Callable[[dict[str, Any]], tuple[str, ...]]
-"""Converts a parsed file in place, and returns a sentence for each setting that it has left out."""
+"""A function that converts a parsed file in place, and returns a sentence for each setting that it
+has left out.
+"""
 
 CONVERTERS: Final = Seam[SettingsConverter]("settings")
 
@@ -51,11 +53,11 @@ CONVERTERS: Final = Seam[SettingsConverter]("settings")
 def load_server_settings(path: Path, *, secrets: bool = True) -> ServerSettings:
     """Load the configuration in `path` with the environment's overrides.
 
-    Without `secrets`, files with secrets may be missing, since a restore creates them.
+    If `secrets` is false, the files that contain secrets need not exist, as before a restore.
 
     Raises:
         ConfigError: The configuration is wrong.
-        NotInstalled: It needs the extension for 1.x, which is missing.
+        NotInstalled: The configuration needs the extension for 1.x, which is missing.
     """
     path = path.absolute()
     text = _read(path)
@@ -87,7 +89,7 @@ def has_section(path: Path, name: str) -> bool:
 
 
 def _convert_v1_file(values: dict[str, Any], path: Path) -> tuple[str, ...]:
-    """Convert `values` if they are from a file of 1.x; return the sentences on what is left out."""
+    """Convert `values` if they are from a 1.x file; return a warning for each one left out."""
     server = values.get("server")
     if isinstance(values.get(V1_MARK), str) or (isinstance(server, dict) and server.get(V1_MARK)):
         needed_by = f"{path}: {V1_MARK}, the mark of a configuration of 1.x,"
@@ -96,8 +98,11 @@ def _convert_v1_file(values: dict[str, Any], path: Path) -> tuple[str, ...]:
 
 
 def _check_commands(values: dict[str, Any], path: Path, text: str) -> None:
-    """Refuse commands in a file that others can change: they would run as this user, who may be
-    root with the file of a broker that was broken into."""
+    """Refuse ``*_command`` settings in a file that other users can change.
+
+    The commands run as the current user. That may be root, using the file of a broker that an
+    attacker has broken into.
+    """
     commands = [
         f"{name}.{key}"
         for name, section in values.items()
@@ -113,7 +118,8 @@ def _check_commands(values: dict[str, Any], path: Path, text: str) -> None:
         trusted = (
             found.st_uid in (0, os.geteuid())
             and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-            # The directory's owner could have put a file of root's in place of the one just read.
+            # Check that this is the text we parsed. The directory's owner could have swapped in a
+            # file that root owns after the first read.
             and textfile.decode(textfile.read_config(file)) == text
         )
     if not trusted:
@@ -124,7 +130,7 @@ def _check_commands(values: dict[str, Any], path: Path, text: str) -> None:
 
 
 def _check_password(name: str, section: DatabaseSection | EngineSection) -> None:
-    """A command is run only where its secret is used."""
+    """Check a section's password settings. A command is not run until its secret is needed."""
     command = section.password_command
     check_one_source(f"{name}.password", section.password, section.password_path, command)
     if command is None:
@@ -159,7 +165,7 @@ def _check_secrets(settings: ServerSettings, path: Path) -> None:
 
 
 def _check_engine(settings: ServerSettings) -> None:
-    """Check that queues in RabbitMQ have what they need."""
+    """Check that the RabbitMQ engine, if selected, has all the settings that it needs."""
     engine = settings.engine
     if engine.kind == "embedded":
         return
@@ -178,7 +184,8 @@ def _check_engine(settings: ServerSettings) -> None:
 def check_files(settings: ServerSettings, path: Path) -> None:
     """Raise a `ConfigError` that names the first missing file and its line in `path`.
 
-    `load_server_settings` doesn't check this, because a backup may be of a server that never ran.
+    `load_server_settings` doesn't check this, because it is also used to back up a server that has
+    never run.
     """
     path = path.absolute()
     for name, kind in sections().items():

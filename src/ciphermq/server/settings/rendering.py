@@ -26,14 +26,16 @@ _ALWAYS: Final = {
     ("logging", "level"),
     ("logging", "directory"),
 }
-"""The keys that are set in the file. The others are comments, so that a new default of a later
-release applies."""
+"""The keys that a new file sets explicitly. All other keys are commented out, so that a later
+release's new defaults apply.
+"""
 
 _STRICT: Final[Mapping[tuple[str, str], object]] = {
     ("access", "foreign_dead_letters"): "refuse",
 }
-"""The values of a new deployment that are stricter than the defaults, which must keep older
-deployments working."""
+"""Values that a new deployment gets although the defaults are more lenient. The defaults can't
+change, because they must keep older deployments working.
+"""
 
 _BARE_KEY: Final = re.compile(r"[A-Za-z0-9_-]+")
 """Matches a key that needs no quotes in TOML."""

@@ -1,4 +1,4 @@
-"""The base class of the configuration's sections, and what several of them need."""
+"""The base class of the configuration's sections, and helpers that several sections share."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Section(BaseModel):
 
 
 def none_when_empty(value: object) -> object:
-    """Validate an optional setting: TOML has no null, so ``""`` stands for it."""
+    """Turn ``""`` into None for an optional setting, because TOML has no null."""
     return value or None
 
 
@@ -46,8 +46,9 @@ def secret_of(
 ) -> str | None:
     """Return the secret in `value`, in the file `path` or from `command`; None if there is none.
 
-    Line breaks around a file's text are removed. Raises `ConfigError`, which calls the setting
-    `name`, if several are given or the file can't be read, and `KeyServiceFailed`.
+    Line breaks around a file's text are removed. `name` is the setting's name, for errors. Raises
+    `ConfigError` if several sources are given or the file can't be read, and `KeyServiceFailed` if
+    the command fails.
     """
     check_one_source(name, value, path, command)
     if command is not None:

@@ -37,7 +37,7 @@ JOURNAL_DIRECTORY = "journal"
 CATALOG_FILE = "catalog.db"
 AUDIT_DIRECTORY = "audit"
 MOVE_FILE = "engine-move.json"
-"""The names in the directory ``storage.directory``."""
+"""The names of the files and directories inside ``storage.directory``."""
 
 LogLevel = Annotated[Literal["debug", "info", "warning", "error"], BeforeValidator(parse_level)]
 
@@ -374,7 +374,7 @@ class ServerSettings(BaseSettings):
 
     @property
     def left_out(self) -> tuple[str, ...]:
-        """A warning for each value that was left empty, or is of 1.x and has no effect here."""
+        """A warning for each value that was left empty, or that is a 1.x setting without effect."""
         return self._left_out
 
     @property

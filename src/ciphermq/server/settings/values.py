@@ -55,7 +55,7 @@ def parse_address(value: Any, default_port: int = DEFAULT_PORT) -> Address:
 
 
 def _split(text: str, default_port: str) -> tuple[str, str]:
-    """Split an address into host and port; the default port where none is given."""
+    """Split an address into host and port, using `default_port` if it has none."""
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not bracket or (rest and not rest.startswith(":")):
@@ -153,7 +153,9 @@ HostNames = Annotated[
 AddressValue = Annotated[
     Address, NoDecode, PlainValidator(parse_address), PlainSerializer(str, return_type=str)
 ]
-"""An `Address`, written as text. NoDecode, because the environment's value is not JSON either."""
+"""An `Address`, written as text. `NoDecode` stops pydantic from parsing an environment variable's
+value as JSON.
+"""
 
 OptionalAddress = Annotated[
     Address | None,

@@ -1,5 +1,7 @@
-"""Lets a broker start again after its operator has accepted a loss of data. Nothing here deletes a
-file."""
+"""Lets a broker start again after its operator has accepted a loss of data.
+
+Nothing here deletes a file.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ from ciphermq.server.storage.presence import is_server_absent
 
 
 def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
-    """Raise an error that says what to do instead if `accept` can't help, or a broker runs."""
+    """Raise an error with advice if `accept` can't repair these losses, or if a broker runs."""
     parts = {loss.part for loss in found.losses}
     if not found.is_repairable:
         raise storage.refusal(found.losses)
@@ -40,7 +42,7 @@ def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
 
 
 def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
-    """Accept the remaining parts as the state; return a sentence for each file that was changed.
+    """Record the remaining parts as the broker's state; return a sentence for each change.
 
     A catalog that can't be read or decrypted is set aside. The call can be repeated after a crash.
     """
@@ -50,7 +52,7 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
         done.append(f"the old catalog is in {_set_aside(storage.catalog)}")
         catalog = ""
     elif found.unchecked is not None or storage.settings is None:
-        # A catalog that could not be checked is still expected.
+        # If the catalog could not be checked, keep expecting the one that the marker names.
         former = next((each.catalog for each in found.markers.values()), "")
         catalog = former if found.unchecked or former.startswith(POSTGRES) else catalog
     key = storage.settings.storage.at_rest_key_path if storage.settings else None
@@ -76,7 +78,7 @@ def _set_aside(catalog: Path) -> Path:
     names = (catalog.with_name(f"damaged-catalog-{number}") for number in count(1))
     aside = next(path for path in names if not (path / catalog.name).exists())
     disk.make_private_directory(aside)
-    # The write-ahead log goes first: SQLite would apply it to a new catalog.
+    # Move the write-ahead log first. If it stayed behind, SQLite would apply it to a new catalog.
     for suffix in ("-wal", "-shm", ""):
         if (path := catalog.with_name(catalog.name + suffix)).exists():
             path.rename(aside / path.name)
@@ -105,7 +107,8 @@ def start_empty(storage: BrokerStorage) -> NameList:
     _check_stopped(storage)
     copies = modification_times(outer_paths(storage.settings, storage.config))
     marker = Marker(directory=str(storage.directory), accepted=True, copies=copies)
-    names = _begin_recovery(storage)  # first: the marker lets the broker start
+    # Do this first, because the broker can start as soon as the marker is written.
+    names = _begin_recovery(storage)
     write_marker(storage.directory / INNER, marker)
     return names
 

@@ -109,15 +109,15 @@ class Inspection(NamedTuple):
 
     losses: list[Loss]
     markers: dict[Path, Marker]
-    """The markers that apply."""
+    """The markers that apply to this broker, by path."""
     catalog: CatalogIdentity | None
-    """None if there is none, or it is `unchecked`."""
+    """The catalog's identity, or None if there is no catalog or it could not be checked."""
     unchecked: CipherMQError | None
     """Why the catalog could not be checked."""
 
     @property
     def is_repairable(self) -> bool:
-        """False for an empty data directory and an unfinished restore, which `repair` refuses."""
+        """Whether `repair` can help: not with an empty data directory or an unfinished restore."""
         return not {loss.part for loss in self.losses} & {LostPart.EVERYTHING, LostPart.RESTORE}
 
 
@@ -193,7 +193,7 @@ def _journal_losses(storage: BrokerStorage, marker: Marker) -> list[Loss]:
         return []
     file = BoundsFile(OsFiles(), storage.journal)
     if file.damaged:
-        return []  # the journal reports that itself
+        return []  # the journal reports damaged bounds when it is opened
     if file.bounds is not None:
         return [Loss(LostPart.JOURNAL, storage.journal, "the journal is not this broker's")]
     if has_log(OsFiles(), storage.journal):
@@ -216,7 +216,7 @@ def _catalog_losses(
 
 
 def _lacks_keys_to_move(storage: BrokerStorage) -> bool:
-    """Whether a move to a cluster is about to copy a catalog's file that is not there."""
+    """Whether a move to a cluster is under way, but the SQLite catalog to copy is missing."""
     if storage.settings is None or not storage.in_postgres or storage.catalog.exists():
         return False
     note = MoveFile(storage.settings.storage.move_path).read()
@@ -225,12 +225,13 @@ def _lacks_keys_to_move(storage: BrokerStorage) -> bool:
 
 def _key_losses(settings: ServerSettings, catalog: CatalogIdentity | None) -> list[Loss]:
     path = settings.storage.at_rest_key_path
-    if path is None:  # derived from encryption.aes_key, which may change
+    if path is None:  # no key file: the key is derived, or comes from a command
         return []
     if not path.exists():
         new = catalog is None and settings.makes_at_rest_key
         return [] if new else [Loss(LostPart.KEY, path, "the at-rest key is missing")]
-    # The start itself reports a malformed file, and opens a wrapped one: each wrong PIN counts.
+    # Leave a malformed or token-wrapped key file to the start, which reports or opens it. We don't
+    # unwrap it here, because a token counts each wrong PIN.
     with contextlib.suppress(CatalogError):
         if catalog is not None and not AtRestKey.load(path).matches(catalog.key_check):
             reason = "the at-rest key is not the one this catalog was made with"

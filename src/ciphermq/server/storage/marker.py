@@ -1,9 +1,10 @@
 """Markers: small JSON files that say which journal and which catalog a broker has.
 
-One is in the data directory, and ties its parts together. A copy is outside, since a volume that
-was not mounted looks like the directory of a new broker. Only a broker writes that copy. A command
-that replaces the state (repair, restore, start-empty) sets `accepted` in the inner marker instead,
-which overrules the copies until a broker has rewritten them all.
+One marker is in the data directory (the *inner* marker), and ties its parts together. A copy is
+kept outside, because a volume that was not mounted would look like the directory of a new broker.
+Only a broker writes that copy. A command that replaces the state (repair, restore, start-empty)
+sets `accepted` in the inner marker instead. The inner marker then overrules the copies until a
+broker has rewritten them all.
 """
 
 from __future__ import annotations
@@ -31,25 +32,27 @@ _log = get_logger("server")
 
 
 class Marker(msgspec.Struct, frozen=True):
-    """The parts that a broker has. An empty id means that it has no such part."""
+    """The ids of a broker's journal and catalog. An empty id means that it has no such part."""
 
     journal: str = ""
     catalog: str = ""
     """See `ciphermq.server.catalog.identity`."""
     directory: str = ""
-    """The data directory, for whoever reads the file."""
+    """The path of the data directory, for people who read the file."""
     accepted: bool = False
     restoring: bool = False
     """Whether a restore into the data directory has begun and not ended."""
     copies: list[int] | None = None
-    """Set by `start-empty`: the copies' modification times, which every start changes.
+    """The modification times of the marker's copies, recorded by `start-empty`. Every start of a
+    broker changes those times.
 
-    If they differ, a broker has run with its volume since, and this marker was hidden beneath the
-    mount.
+    If the times differ now, a broker has since run with its real volume, whose mount hid this
+    marker. This marker then no longer overrules the copies.
     """
     loss: str = ""
-    """A random id of the last restore or repair. It is part of the store id, from whose change
-    senders learn that the broker may have lost messages. Only the inner marker has it."""
+    """A random id for the last restore or repair. It is part of the store id, so senders learn from
+    the change that the broker may have lost messages. Only the inner marker has this field.
+    """
 
     def overrules(self, paths: list[Path]) -> bool:
         """Whether this inner marker takes precedence over the copies at `paths`."""
@@ -63,7 +66,7 @@ def new_loss_id() -> str:
 
 def last_loss(directory: Path) -> str:
     """Return the `Marker.loss` of a data directory, or an empty string if it has none."""
-    with contextlib.suppress(JournalDamaged):  # `inspect` reports that
+    with contextlib.suppress(JournalDamaged):  # `inspect` reports a damaged marker
         if (marker := read_marker(directory / INNER)) is not None:
             return marker.loss
     return ""
@@ -89,14 +92,15 @@ def read_marker(path: Path) -> Marker | None:
 
 
 def write_marker(path: Path, marker: Marker) -> None:
-    """Make a file hold `marker`, durably, or raise `OSError`. An equal file is left alone."""
+    """Write `marker` durably, unless the file already contains it. Raises `OSError`."""
     text = msgspec.json.format(msgspec.json.encode(marker)) + b"\n"
     with contextlib.suppress(OSError, JournalDamaged):
         found = read_marker(path)
         if found and msgspec.structs.replace(found, directory=marker.directory) == marker:
             return
     disk.make_private_directory(path.parent)
-    # It holds no secret, and the broker must be able to read what root has written.
+    # The file is world-readable: it holds no secret, and the broker must be able to read it even if
+    # root wrote it.
     disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
 
 
@@ -117,7 +121,8 @@ def outer_paths(settings: ServerSettings, config: Path) -> list[Path]:
     The places are beside the configuration, with the logs, or in the user's directory for state.
     """
     data, home = _normalised(settings.storage.directory), _normalised(config.parent)
-    # A deployment that is moved as a whole keeps the marker beside its configuration.
+    # The copy beside the configuration is named by the relative path if possible, so that it is
+    # still found after the whole deployment has moved.
     beside = home / _outer_name(data.relative_to(home) if data.is_relative_to(home) else data)
     others = filter(None, (settings.logging.directory, _state_home()))
     outside = [place for place in others if not _normalised(place).is_relative_to(data)]
@@ -125,13 +130,15 @@ def outer_paths(settings: ServerSettings, config: Path) -> list[Path]:
 
 
 def _normalised(path: Path) -> Path:
-    # Links are not followed: one may lead elsewhere while a volume is not mounted.
+    # Don't resolve symlinks, because a link may lead elsewhere while a volume is not mounted.
     return Path(os.path.normpath(path.absolute()))
 
 
 def _outer_name(data: Path) -> str:
-    """Return a copy's name. Each data directory has its own, since several servers may share a
-    configuration."""
+    """Return the file name of a marker's copy.
+
+    The name depends on the data directory, since several servers may share a configuration.
+    """
     return OUTER.replace("*", sha256(os.fsencode(data)).hexdigest()[:12])
 
 
@@ -141,14 +148,15 @@ def _state_home() -> Path | None:
 
 
 def record(settings: ServerSettings, config: Path, catalog: str) -> None:
-    """Write the markers of a broker whose journal and `catalog` are open, or were until now.
+    """Write the markers for a broker whose journal and `catalog` are open, or just closed.
 
     Never fails: a broker with a full disk or a read-only configuration must still serve.
     """
     storage = settings.storage
     inner = storage.directory / INNER
     try:
-        # A server of a cluster has nothing in its journal, and may lose its data directory.
+        # A server of a cluster keeps nothing in its journal, and is allowed to lose its data
+        # directory. So its marker names no journal, unless segments are left.
         used = settings.engine.kind == "embedded" or any(
             storage.journal_directory.glob("segment-*")
         )
@@ -164,7 +172,10 @@ def record(settings: ServerSettings, config: Path, catalog: str) -> None:
 
 
 def _warn_of_one_volume(copy: Path, inner: Path, beside_config: Path) -> None:
-    """Warn if the copy is on the data's volume, and the configuration would start without that."""
+    """Warn if the marker's copy is on the data's volume, and the configuration isn't.
+
+    The broker could then start without that volume, and the copy would be missing too.
+    """
     elsewhere = {Path("/").stat().st_dev, beside_config.parent.stat().st_dev}
     if copy.stat().st_dev == inner.stat().st_dev not in elsewhere:
         _log.warning(
@@ -174,8 +185,10 @@ def _warn_of_one_volume(copy: Path, inner: Path, beside_config: Path) -> None:
 
 
 def _write_copies(paths: list[Path], marker: Marker, inner: Path) -> bool:
-    """Update the copies, or make one in the first place that allows it; return false if one is
-    stale."""
+    """Update the existing copies, or else create one in the first writable place.
+
+    Returns False if an existing copy could not be updated.
+    """
     existing = [path for path in paths if os.path.exists(path)]  # noqa: PTH110  (never raises)
     stale = False
     for path in existing or paths:

@@ -25,7 +25,7 @@ class MoveStep(StrEnum):
     """The stage of a move."""
 
     ASKED = "asked"
-    """No server has noticed the request for the move."""
+    """The move was requested, and no server has noticed the request yet."""
     STOPPING = "stopping"
     """The server ends its sessions, to start again with the new engine. Nothing has moved."""
     MOVING = "moving"
@@ -42,11 +42,11 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     moved: int = 0
     """Messages that have moved. Some count twice after a crash."""
     left: int = 0
-    """Messages that are still to move, `delayed` ones included. In a move to the journal these are
-    batches, because RabbitMQ counts nothing else.
+    """Messages that are still to move, `delayed` ones included. In a move to the journal this
+    counts batches, because RabbitMQ can't count the messages inside them.
     """
     delayed: int = 0
-    """Messages that move when they are due."""
+    """Delayed messages, which move when they become due."""
     kept: dict[str, int] = {}
     """Messages that the new engine can't take, by queue: they stay where they are."""
     roomy: list[str] = []
@@ -56,13 +56,15 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     interrupted: bool = False
     """Whether the move had begun, and the server has gone back to the former engine."""
     turns: MoveNote | None = None
-    """The move in the other direction, which resumes if this one can't begin."""
+    """The move in the other direction that this move reverses. It resumes if this move can't
+    begin.
+    """
     not_turned: str = ""
     """Why the last request to reverse this move was refused."""
 
     @property
     def under_way(self) -> bool:
-        """Whether a server of the new configuration has to resume the move."""
+        """Whether a server with the new engine has to begin or resume the move."""
         return self.begins or self.step is MoveStep.MOVING
 
     @property
@@ -77,7 +79,7 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def begins(self) -> bool:
-        """Whether the move is to begin, and nothing has moved."""
+        """Whether the move is about to begin, and nothing has moved yet."""
         return self.step in {MoveStep.ASKED, MoveStep.STOPPING}
 
 
@@ -107,7 +109,8 @@ class MoveFile:
     def write(self, note: MoveNote) -> None:
         """Replace the note atomically."""
         text = msgspec.json.format(msgspec.json.encode(note), indent=2)
-        # Others may read it: a command of root's must not leave a file that the server can't read.
+        # The file is world-readable, so that the server can read it even if root's command wrote
+        # it.
         disk.write_file(self.path, text + b"\n", mode=_MODE, replace=True)
 
     def ask(self, target: EngineKind) -> None:
@@ -136,7 +139,7 @@ class MoveFile:
         return note if note is not None and note.step is MoveStep.ASKED else None
 
     def noticed(self, reason: str = "") -> None:
-        """Record that the server closes its sessions. `reason` says what it must finish first."""
+        """Record that the server is ending its sessions. `reason` says what must finish first."""
         with self._locked():
             if (note := self.read()) is not None:
                 self.write(replace(note, step=MoveStep.STOPPING, reason=reason))
@@ -159,7 +162,7 @@ class MoveFile:
     def abort(self, reason: str) -> None:
         """Record that the server continues with the former engine.
 
-        A move that has begun stays under way, so a start with its engine resumes it.
+        A move that has begun stays under way, so the next start with its target engine resumes it.
         """
         with self._locked():
             note = self.read()
@@ -171,24 +174,26 @@ class MoveFile:
     def server_starts(self, kind: EngineKind) -> None:
         """Correct an earlier server's note for a server that starts with the engine `kind`."""
         note = self.read()
-        # A move that was only asked for may be newer than `kind`. The running server looks at it.
+        # Leave a move alone that was only requested: the request may be newer than `kind`. The
+        # running server handles it.
         if note is None or note.step not in {MoveStep.STOPPING, MoveStep.MOVING}:
             return
         if note.target != kind and not note.interrupted:
             self.abort(f'the server was started with engine.kind = "{kind}"')
-            note = self.read() or note  # now perhaps the move that it was to reverse
+            note = self.read() or note  # this may now be the move that was to be reversed
         if note.target == kind and note.interrupted:
             self.update(replace(note, interrupted=False, reason=""))
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Keep others from changing the note until the block has replaced it, or ends.
+        """Lock the note against other processes, until the block ends or replaces the file.
 
         Otherwise the server could write its progress over a request that the command has just made.
         """
         while True:
             with ExitStack() as stack:
-                # `read` says what is wrong with a note that can't be opened.
+                # Go on without the lock if the note can't be opened. `read` then reports the
+                # problem.
                 with suppress(OSError):
                     file = stack.enter_context(self.path.open("rb"))
                     fcntl.flock(file, fcntl.LOCK_EX)

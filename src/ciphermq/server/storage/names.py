@@ -1,8 +1,8 @@
 """The list of a broker's names and their owners, which outlasts its data directory.
 
 A broker keeps the list beside the copy of its marker. When an operator accepts a loss of data, the
-list is copied into the data directory, as `RECOVERY`: from that file the broker knows that it
-recovers, and which names it awaits (`ciphermq.server.lost_names`).
+list is copied into the data directory, as `RECOVERY`: that file tells the broker that it is
+recovering, and which names it awaits (`ciphermq.server.lost_names`).
 """
 
 from __future__ import annotations
@@ -26,20 +26,22 @@ _log = get_logger("server")
 
 
 class NameList(msgspec.Struct, omit_defaults=True):
-    """Names, each with its owner."""
+    """The names of inboxes, queues and exchanges, each mapped to its owner."""
 
     complete: bool = False
-    """False if the broker has had others, which were lost with an earlier list."""
+    """False if the broker has had other names, which were lost with an earlier list."""
     inboxes: dict[str, str] = {}
     """The queues that come with the record of a client or a group."""
     queues: dict[str, str] = {}
     exchanges: dict[str, str] = {}
     since_ms: int = 0
-    """Only in `RECOVERY`: when the broker first started without its data; 0: it hasn't yet."""
+    """When the broker first started without its data, or 0 if it hasn't yet. Set only in the
+    `RECOVERY` file.
+    """
 
 
 def list_paths(settings: ServerSettings, config: Path) -> list[Path]:
-    """Return where the list may be, the best place first: those of the marker's copy."""
+    """Return where the list may be, the best place first. It lies beside the marker's copy."""
     return [path.with_suffix(".names") for path in outer_paths(settings, config)]
 
 
@@ -59,7 +61,8 @@ def write_names(paths: Sequence[Path], names: NameList) -> None:
     text = msgspec.json.format(msgspec.json.encode(names)) + b"\n"
     for path in paths:
         try:
-            # It holds no secret, and the broker must be able to read what root has written.
+            # The file is world-readable: it holds no secret, and the broker must be able to read it
+            # even if root wrote it.
             disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
         except OSError:
             if path == paths[-1]:
@@ -69,7 +72,7 @@ def write_names(paths: Sequence[Path], names: NameList) -> None:
 
 
 def begin_recovery(directory: Path, lists: Sequence[Path]) -> NameList:
-    """Let the broker of a data directory await the names in the newest of `lists`; return them."""
+    """Copy the newest of `lists` into a data directory as its awaited names; return them."""
     existing = filter(os.path.exists, lists)  # unlike `Path.exists`, it never raises
     newest = max(existing, key=lambda path: path.stat().st_mtime_ns, default=None)
     names = (read_names(newest) if newest else None) or NameList()

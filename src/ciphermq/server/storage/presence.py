@@ -1,7 +1,7 @@
-"""Shows whether a server runs. The note of a move can't, because it outlasts a crash.
+"""Shows whether a server is running. The move note can't show that, because it outlasts a crash.
 
-A server holds a shared lock on its `storage.directory`, also while it starts again with another
-engine. The kernel releases the lock when the process exits.
+A server holds a shared lock on its `storage.directory`, even while it restarts with another engine.
+The kernel releases the lock when the process exits.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from ciphermq._common import disk
 
 @contextmanager
 def server_present(directory: Path) -> Iterator[None]:
-    """Show during the block that a server uses `directory`."""
+    """Hold the lock that shows that a server uses `directory`, for the duration of the block."""
     with ExitStack() as stack:
-        # The server's start says what is wrong with a directory that can't be made or opened.
+        # Ignore a directory that can't be created or opened. The server's start reports that.
         with suppress(OSError):
             disk.make_data_directory(directory)
             stack.enter_context(_locked(directory, fcntl.LOCK_SH))
