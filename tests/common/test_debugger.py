@@ -1,9 +1,11 @@
-"""Looking for a debugger's stops doesn't crash a process whose threads are busy."""
+"""A debugger's stops are noticed, and looking for them doesn't crash a busy process."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+
+import pytest
 
 # Each finaliser lets the other threads run, and so return from the frames that are being read.
 BUSY_PROGRAM = """
@@ -47,3 +49,46 @@ os._exit(0 if len(finished) == 2 and gc.isenabled() else 1)
 def test_reading_the_stacks_of_busy_threads_is_safe() -> None:
     ended = subprocess.run([sys.executable, "-c", BUSY_PROGRAM], timeout=120, check=False)
     assert ended.returncode == 0
+
+
+STEPPED_PROGRAM = """
+import asyncio, pdb, sys
+from concurrent.futures import ThreadPoolExecutor
+from ciphermq._common import debugger
+
+def report():
+    print(debugger._has_stopped_a_thread(), file=sys.stderr)
+
+other_thread = ThreadPoolExecutor()
+
+async def handler():
+    pdb.Pdb(readrc=False).set_trace()
+    pass
+    other_thread.submit(report).result()  # line 14
+    await asyncio.to_thread(report)  # line 15
+    return  # line 16
+
+asyncio.run(handler())
+"""
+
+
+@pytest.mark.parametrize(
+    ("commands", "stopped"),
+    [
+        ("until 15; continue", ["True", "False"]),
+        ("until 14; next; next; continue", ["True", "True"]),
+        ("continue", ["False", "False"]),
+        ("break 16; continue; continue", ["False", "False"]),
+    ],
+)
+def test_a_stop_lasts_while_the_developer_steps(tmp_path, commands: str, stopped: list[str]):
+    (program := tmp_path / "program.py").write_text(STEPPED_PROGRAM)
+    ended = subprocess.run(
+        [sys.executable, program],
+        input=commands.replace("; ", "\n") + "\n",
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=True,
+    )
+    assert ended.stderr.split() == stopped

@@ -3,6 +3,8 @@
 The time that a developer spends at a breakpoint must not count towards a handler's timeout. A
 debugger announces its stops to nobody, so a thread looks for the debugger's function in the stacks
 of the other threads. The event loop can't do that, because the breakpoint may be in the loop.
+
+With pdb and its relatives, a stop lasts until `continue`: stepping over a slow line is part of it.
 """
 
 from __future__ import annotations
@@ -104,7 +106,17 @@ def _has_stopped_a_thread() -> bool:
     with _collector_paused():
         tops = sys._current_frames().values()  # noqa: SLF001 - it is documented
         frames = (frame for top in tops for frame, _ in traceback.walk_stack(top))
-        return any(frame.f_code.co_name in names and _is_in_debugger(frame) for frame in frames)
+        return any(
+            (frame.f_code.co_name in names and _is_in_debugger(frame)) or _is_stepped(frame)
+            for frame in frames
+        )
+
+
+def _is_stepped(frame: FrameType) -> bool:
+    """Return whether pdb runs `frame` for a command such as `next`, after which it stops again."""
+    tracer = getattr(frame.f_trace, "__self__", None)
+    # `continue` sets the line at which `bdb.Bdb` stops to -1. Other tracers lack that attribute.
+    return getattr(tracer, "stoplineno", -1) != -1 and not getattr(tracer, "quitting", False)
 
 
 def _is_in_debugger(frame: FrameType) -> bool:
