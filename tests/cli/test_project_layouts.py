@@ -64,3 +64,9 @@ def test_a_file_that_ignores_its_package_is_imported_by_its_bare_name() -> None:
     save("app/layout_billing.py", SERVICE + "import layout_handlers")
     save("app/layout_handlers.py", HANDLER.format(module="layout_billing"))
     assert len(load_service("app/layout_billing.py")._handlers) == 1
+
+
+def test_a_file_in_a_package_with_a_standard_modules_name_starts() -> None:
+    save("logging/__init__.py")
+    save("logging/layout_billing.py", SERVICE)
+    assert load_service("logging/layout_billing.py").name == "billing"

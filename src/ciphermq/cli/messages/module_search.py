@@ -23,7 +23,9 @@ def search_for_file(file: Path) -> str:
     while (root / "__init__.py").is_file() and root not in (Path.cwd(), root.parent):
         root = root.parent
     names = [*file.parent.relative_to(root).parts, file.stem]
-    if len(names) > 1 and (not all(map(str.isidentifier, names)) or _is_script(file, names[0])):
+    # A package that is called `email`, say, can't be imported beside the standard library's.
+    is_importable = all(map(str.isidentifier, names)) and names[0] not in sys.stdlib_module_names
+    if len(names) > 1 and (not is_importable or _is_script(file, names[0])):
         root, names = file.parent, [file.stem]
     sys.path.insert(0, str(root))
     if root != file.parent:
