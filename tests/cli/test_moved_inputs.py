@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sqlite3
+import tempfile
 from contextlib import closing
 from pathlib import Path
 
@@ -69,6 +70,20 @@ def test_the_input_of_a_moved_folder_resumes(top, move, former_outbox, outbox, g
     write("a/data/in", "4\n")
     assert sent("a/data/in", former_outbox) == 0
     assert received() == (["1", "2", "3", "4"] if grows else ["1", "2", "4"])
+
+
+@pytest.mark.parametrize("first_stays", [True, False], ids=["copied", "moved"])
+def test_a_grown_input_on_another_disk_resumes_only_after_a_move(top, first_stays) -> None:
+    places = filter(Path.is_dir, map(Path, ["/dev/shm", "/tmp"]))
+    others = [place for place in places if place.stat().st_dev != top.stat().st_dev]
+    if not others:
+        pytest.skip("needs a second file system")
+    with tempfile.TemporaryDirectory(dir=others[0]) as disk:
+        assert sent("a/data/in", "outbox") == 0
+        (shutil.copytree if first_stays else shutil.move)("a", f"{disk}/a")
+        write(f"{disk}/a/data/in", "3\n")
+        assert sent(f"{disk}/a/data/in", "outbox") == 0
+    assert received() == (["1", "2", "1", "2", "3"] if first_stays else ["1", "2", "3"])
 
 
 @pytest.mark.parametrize("words", [[], ["--whole"]], ids=["lines", "whole"])

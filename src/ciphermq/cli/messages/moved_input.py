@@ -14,6 +14,7 @@ import json
 import os
 import sqlite3
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -149,10 +150,21 @@ def _is_same_file(stored: _StoredInput, name: str, status: os.stat_result) -> bo
     """Return whether the file with this `name` and `status` is `stored`, apart from its content."""
     former = Path(stored.path)
     has_same_name = former.name == name
+    has_lost_folder = not os.path.exists(former.parent)  # noqa: PTH110 - it never raises
     if stored.inode is None:
-        return has_same_name and not os.path.exists(former.parent)  # noqa: PTH110 - it never raises
+        return has_same_name and has_lost_folder
     has_same_inode = stored.inode == str(status.st_ino)
     if stored.modified_ns == str(status.st_mtime_ns):
         return has_same_inode or has_same_name  # a move to another disk changes the inode
-    # A new file often gets a deleted file's inode, so the inode alone proves nothing.
-    return has_same_inode and has_same_name and status.st_size > stored.offset
+    # The file was written to since. A new file often gets a deleted file's inode, so the inode
+    # alone proves nothing.
+    has_changed_disk = has_lost_folder and _disk_of(former) != status.st_dev
+    return has_same_name and status.st_size > stored.offset and (has_same_inode or has_changed_disk)
+
+
+def _disk_of(path: Path) -> int | None:
+    """Return the device of the nearest directory above `path` that still exists."""
+    for directory in path.parents:
+        with suppress(OSError):
+            return directory.stat().st_dev
+    return None
