@@ -49,7 +49,6 @@ def install(top: Path, words: str, user: str | None = USER) -> int:
         ("billing:service", "billing"),
         ("billing.py", "billing"),
         ("shop.messages:orders", "shop"),
-        ("worker --identity shop", "shop"),
     ],
 )
 def test_the_unit_runs_the_service_here_with_its_identity(
@@ -69,20 +68,32 @@ def test_the_unit_runs_the_service_here_with_its_identity(
     [
         ("brokr", "broker, proxy or renewal"),
         ("missing.py", "missing.py"),
-        ("worker", "--identity"),
-        ("admin", "--identity"),
+        ("worker", "CIPHERMQ_IDENTITY"),
+        ("admin", "administrator"),
         ("billing --config config.toml", "--config"),
         ("billing --url nonsense://", "nonsense"),
         ("billing renewal", "renewal"),
-        ("billing shop --identity shop", "--identity"),
+        ("billing shop --name both", "--name"),
         ("billing:orders billing:refunds", "ciphermq-billing"),
-        ("proxy --identity shop", "--identity"),
     ],
 )
 def test_a_mistake_writes_no_unit(top: Path, capsys: Capture, words: str, named: str) -> None:
     assert install(top, words) == 2
     assert named in capsys.readouterr().err
     assert not list(top.glob("*.service"))
+
+
+def test_the_variable_names_an_identity_but_never_the_administrators(
+    top: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CIPHERMQ_IDENTITY", str(top / "home/admin"))
+    assert install(top, "worker") == 2
+    assert "administrator" in capsys.readouterr().err
+    monkeypatch.setenv("CIPHERMQ_IDENTITY", "shop")
+    assert install(top, "worker") == 0
+    (file,) = top.glob("*.service")
+    assert file.name == "ciphermq-shop.service"
+    assert environment_of(file)["CIPHERMQ_IDENTITY"] == str(top / "home/identities/shop")
 
 
 def test_a_directory_with_special_characters_stays_a_path(
@@ -113,10 +124,12 @@ def test_a_mounted_identity_keeps_its_state_directory(
     assert run(["keys", "schedule", "--all"]) == 0
     assert run(["identity", "mount", "billing", "identity", "--state", "state"]) == 0
     monkeypatch.setenv("CIPHERMQ_STATE_HOME", "state")
-    assert install(top, "billing --identity identity") == 0
+    monkeypatch.setenv("CIPHERMQ_IDENTITY", "identity")
+    assert install(top, "billing") == 0
     file = top / "ciphermq-billing.service"
     assert verified(file)["ReadWritePaths"] == f"{top}/app/state"
     assert environment_of(file)["CIPHERMQ_STATE_HOME"] == f"{top}/app/state"
+    assert "CIPHERMQ_HOME" not in environment_of(file), "its `billing` would win over the mount"
     assert f"{top}/app/state\n" in capsys.readouterr().out
 
 

@@ -6,6 +6,7 @@ application's user can change. The import may also need variables that only the 
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
@@ -56,35 +57,42 @@ def make_unit(
     *,
     name: str | None,
     user: str | None,
-    identity: str | None,
     url: str | None,
     passphrase_file: Path | None,
 ) -> systemd.Unit:
     """Return a unit that runs the service `target`, ``MODULE:NAME``, in the current directory.
 
-    By default, the identity has the name of the module's top-level package, the unit is named after
-    the identity, and the user is the owner of the current directory.
+    The identity is the one in ``CIPHERMQ_IDENTITY``, or else has the name of the module's top-level
+    package. By default, the unit is named after the identity, and the user is the owner of the
+    current directory.
     """
     from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE
     from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
     from ciphermq.client.identity.files import IdentitySettings
+    from ciphermq.deployment import ADMINISTRATOR
     from ciphermq.transport.address import parse_url
 
     directory, home = _working_directory(), home.absolute()
     package = _find_package(target, directory)
-    keys = IdentityDirectory(_find_identity(identity, package, home))
+    keys = IdentityDirectory(_find_identity(os.environ.get(IDENTITY_VARIABLE), package, home))
     client = IdentitySettings.read(keys.path).name
+    if client == ADMINISTRATOR:  # an operator's shell often has this identity in the variable
+        raise UsageError(
+            f"the identity {client!r} is the administrator's: set {IDENTITY_VARIABLE} to the "
+            "service's identity"
+        )
     name = name or _default_name(client)
     user = user or _default_user(directory)
 
     words = [*systemd.executable("ciphermq", "ciphermq"), "run", target]
-    if identity is not None:
-        words += ["--identity", str(keys.path)]
     if url is not None:
         parse_url(url)
         words += ["--url", url]
-    # Without CIPHERMQ_HOME, a development deployment in ./ciphermq would provide the identity.
-    variables = {HOME_VARIABLE: home, IDENTITY_VARIABLE: keys.path, "PYTHONUNBUFFERED": "1"}
+    variables = {IDENTITY_VARIABLE: keys.path, "PYTHONUNBUFFERED": "1"}
+    # An identity in CIPHERMQ_HOME wins over CIPHERMQ_IDENTITY. If the identity is elsewhere, `home`
+    # may be a development deployment that was copied with the code, so the unit must not name it.
+    if keys.path.is_relative_to(home):
+        variables[HOME_VARIABLE] = home
     owned = [keys.path]
     if keys.mounted:
         variables[STATE_VARIABLE] = keys.state.parent
@@ -131,19 +139,14 @@ def _find_package(target: str, directory: Path) -> str:
 
 def _find_identity(selector: str | None, package: str, home: Path) -> Path:
     from ciphermq.client.identity import lookup
-    from ciphermq.deployment import ADMINISTRATOR
 
-    if selector is None and package == ADMINISTRATOR:
-        raise UsageError(
-            f"the identity {package!r} is the administrator's: name the service's with --identity"
-        )
     try:
         return lookup.find(selector or package, home).absolute()
     except IdentityNotFound as error:
-        if selector is not None:
+        if selector:
             raise
         raise IdentityNotFound(
-            f"{error}. If the service has another name than its module, give it with --identity"
+            f"{error}. If the service has another name than its module, set CIPHERMQ_IDENTITY"
         ) from None
 
 

@@ -27,7 +27,7 @@ _OWN_OPTIONS: Final = {
     "renewal": {"--url", "--passphrase-file", "--mounts", "--server-name"},
 }
 """CipherMQ's own programs, each with the options that it takes besides the common ones."""
-_SERVICE_OPTIONS: Final = {"--url", "--passphrase-file", "--identity"}
+_SERVICE_OPTIONS: Final = {"--url", "--passphrase-file"}
 
 
 class UnitMaker(Protocol):
@@ -144,15 +144,6 @@ def install(
             show_default=False,
         ),
     ] = None,
-    identity: Annotated[
-        str | None,
-        typer.Option(
-            "--identity",
-            "-i",
-            help="For a service: its identity's name or directory.  [default: the module's name]",
-            show_default=False,
-        ),
-    ] = None,
 ) -> None:
     """Write a systemd unit, and print the commands that start it.
 
@@ -161,7 +152,8 @@ def install(
     is a timer that runs `ciphermq ca renew` every hour; `--url` and `--mounts` are for that.
 
     A service is named as for `ciphermq run`, and runs in the current directory. Its user gets the
-    service's identity. Its variables go into /etc/default/UNIT.
+    identity in CIPHERMQ_IDENTITY, or else the one with the module's name. Its variables go into
+    /etc/default/UNIT.
 
     Without `--now` it starts nothing, makes no user and changes no owner.
     """
@@ -172,7 +164,6 @@ def install(
         "--passphrase-file": passphrase_file,
         "--mounts": mounts,
         "--server-name": server_name,
-        "--identity": identity,
         "--name": name,
     }
     _check_options(programs, {option for option, value in options.items() if value is not None})
@@ -190,7 +181,6 @@ def install(
             home_directory(home),
             name=name,
             user=user,
-            identity=identity,
             url=url,
             passphrase_file=passphrase_file,
         )
@@ -223,8 +213,8 @@ def _check_options(programs: Sequence[str], given: set[str]) -> None:
     if len(programs) > 1:
         if own := [program for program in programs if program in _OWN_OPTIONS]:
             raise UsageError(f"install `{own[0]}` with a command of its own")
-        if single := sorted(given & {"--identity", "--name"}):
-            raise UsageError(f"{single[0]} is for one service: install each service separately")
+        if "--name" in given:
+            raise UsageError("--name is for one service: install each service separately")
     allowed = {"--name", *_OWN_OPTIONS.get(programs[0], _SERVICE_OPTIONS)}
     if programs == ["renewal"]:
         allowed.add("--config")  # earlier releases have accepted and ignored it
@@ -242,7 +232,7 @@ def _unit_files(units: Sequence[systemd.Unit]) -> dict[str, str]:
         if (file := f"{unit.name}.service") in files:
             raise UsageError(
                 f"two of these services would get the unit {unit.name}: install each service "
-                "separately, with its own --identity or --name"
+                "separately, with its own CIPHERMQ_IDENTITY or --name"
             )
         files[file] = unit.text
     return files
