@@ -41,7 +41,7 @@ class Acceptor:
         self._loop = asyncio.get_running_loop()
         self._sockets: dict[Listener, list[socket.socket]] = {}
         self._resume: asyncio.TimerHandle | None = None
-        # A spare descriptor, closed when descriptors run out so that the worker can still open one.
+        # A spare descriptor. When descriptors run out, closing it lets the worker open one more.
         self._spare: int | None = os.open(os.devnull, os.O_RDONLY)
         self.refused = 0
         """How often accepting has paused."""
@@ -64,8 +64,11 @@ class Acceptor:
             self._watch(sock, listener)
 
     def remove(self, listeners: Iterable[Listener], *, drain_backlog: bool = True) -> None:
-        """Close these listeners' sockets. `drain_backlog`: first accept the waiting connections,
-        which closing would reset."""
+        """Close these listeners' sockets.
+
+        Closing a socket resets the connections that wait in its backlog. With `drain_backlog`,
+        those connections are accepted first.
+        """
         for listener in list(listeners):
             for sock in self._sockets.pop(listener, []):
                 self._loop.remove_reader(sock.fileno())

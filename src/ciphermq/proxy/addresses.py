@@ -9,7 +9,9 @@ from typing import Final
 Address = tuple[str, int]
 NOWHERE: Final[Address] = ("", 0)
 OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-"""This machine has no descriptor or memory left, so the other side is not at fault."""
+"""The errors that mean that this machine is out of descriptors or memory. The peer is not at fault
+for them.
+"""
 
 
 def name_of(ask: Callable[[], tuple[str, int]]) -> Address:
@@ -22,6 +24,6 @@ def name_of(ask: Callable[[], tuple[str, int]]) -> Address:
 
 
 def format_address(address: Address) -> str:
-    """The address as HOST:PORT."""
+    """Return the address as HOST:PORT."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -75,7 +75,9 @@ def check_limit(kind: LimitKind, value: int) -> None:
 
 
 def with_member(members: Mapping[str, Value], name: str, value: Value) -> dict[str, Value]:
-    """Return a copy with this member. An existing member keeps its position."""
+    """Return a copy of `members` with `name` set to `value`. An existing name keeps its
+    position.
+    """
     if name not in members:
         check_names([name])
         if len(members) >= MAX_PROXY_ENTRIES:
@@ -84,7 +86,7 @@ def with_member(members: Mapping[str, Value], name: str, value: Value) -> dict[s
 
 
 def without(members: Mapping[str, Value], name: str) -> dict[str, Value]:
-    """A copy without this member."""
+    """Return a copy of `members` without the entry `name`."""
     return {key: value for key, value in members.items() if key != name}
 
 
@@ -124,7 +126,9 @@ class AddBackend(OneChange, frozen=True):
 
 
 class DeleteBackend(OneChange, frozen=True):
-    """Delete a backend. Fails while a farm contains it, since the farm might lose its last one."""
+    """Delete a backend. This fails while the backend is in a farm, because the farm might be left
+    empty.
+    """
 
     name: str
 
@@ -191,7 +195,9 @@ class PartitionFarm(OneChange, frozen=True):
 
 
 class DeleteFarm(OneChange, frozen=True):
-    """Delete a farm. Maps to it stay, and have no target until it exists again."""
+    """Delete a farm. Vhosts that are mapped to the farm stay mapped, but have no target until it is
+    added again.
+    """
 
     name: str
 
@@ -212,7 +218,7 @@ class Map(OneChange, frozen=True):
 
 
 class Unmap(OneChange, frozen=True):
-    """Remove a vhost's map, if it has one: its sessions go to the default farm, if there is one."""
+    """Remove a vhost's map, if any. The vhost's new sessions then go to the default target."""
 
     vhost: str
 
@@ -239,7 +245,11 @@ class SetDatacenter(OneChange, frozen=True):
 
 
 class SetPaused(OneChange, frozen=True):
-    """Hold a vhost's new sessions in their handshake, or connect them (and end the others)."""
+    """Pause or unpause a vhost.
+
+    While the vhost is paused, its new sessions wait in their handshake. Unpausing connects the
+    waiting sessions, and ends those that were open already.
+    """
 
     vhost: str
     paused: bool
@@ -298,7 +308,9 @@ def _with_tls(now: Configuration, side: Side, **members: object) -> Configuratio
 
 
 class SetTlsFile(OneChange, frozen=True):
-    """Set one of a side's files."""
+    """Set the path of one TLS file, for connections from clients (ingress) or to brokers
+    (egress).
+    """
 
     rereads = True
     side: Side
@@ -310,7 +322,7 @@ class SetTlsFile(OneChange, frozen=True):
 
 
 class SetVerify(OneChange, frozen=True):
-    """Set how a side verifies the peer's certificate."""
+    """Set how the proxy verifies the certificates of clients (ingress) or brokers (egress)."""
 
     side: Side
     modes: tuple[VerifyMode, ...]
@@ -320,7 +332,7 @@ class SetVerify(OneChange, frozen=True):
 
 
 class ResetTls(OneChange, frozen=True):
-    """Reset a side's TLS to the defaults."""
+    """Reset the TLS settings for clients (ingress) or brokers (egress) to the defaults."""
 
     side: Side
 
@@ -400,7 +412,7 @@ class SetLimit(OneChange, frozen=True):
 
 
 class SetAuth(OneChange, frozen=True):
-    """Set the service that is asked about each new session; None: no service."""
+    """Set the authentication service that is asked about each new session. None removes it."""
 
     service: AuthService | None
 
@@ -409,7 +421,7 @@ class SetAuth(OneChange, frozen=True):
 
 
 class SetExternal(OneChange, frozen=True):
-    """Set the broker's user for a certificate's name; None removes it."""
+    """Map the name in a client's certificate to a user of the broker. None removes the mapping."""
 
     certificate: str
     user: ExternalUser | None
@@ -426,7 +438,7 @@ class SetExternal(OneChange, frozen=True):
 
 
 class SetSealingIdentity(OneChange, frozen=True):
-    """Set the identity that seals and opens, and where key records come from."""
+    """Set the identity that encrypts and decrypts messages, and the source of key records."""
 
     rereads = True
     identity: str
@@ -642,7 +654,7 @@ class SetPerSource(OneChange, frozen=True):
 
 
 class SetMetrics(OneChange, frozen=True):
-    """Set the address of the metrics page for Prometheus; None: no page."""
+    """Set the address of the metrics page for Prometheus. None turns the page off."""
 
     destination: Destination | None
 
@@ -682,4 +694,5 @@ class ReplaceAll(OneChange, frozen=True):
 if TYPE_CHECKING:
     Change = OneChange
 else:
-    Change = reduce(or_, OneChange.__subclasses__())  # msgspec distinguishes them by their tags
+    # Msgspec tells the classes of this union apart by their tags.
+    Change = reduce(or_, OneChange.__subclasses__())

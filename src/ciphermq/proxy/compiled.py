@@ -69,7 +69,9 @@ class Answers(Protocol):
 
 
 Steps = tuple[tuple[bytes | None, bytes], ...]
-"""Pairs of expected bytes (None matches any StartOk) and the answer to them."""
+"""The steps of a handshake. Each is a pair of the expected bytes and the answer to send. None in
+place of the expected bytes matches any StartOk.
+"""
 
 MakeAnswers = Callable[[int, bytearray, int, Steps, Callable[[int, int, bytes], None]], Answers]
 

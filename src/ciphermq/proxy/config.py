@@ -64,7 +64,9 @@ HEAD: Final = (
 
 
 def as_tables(configuration: Configuration) -> dict[str, Any]:
-    """The configuration in TOML's types: names are only keys, and unset members are left out.
+    """Return the configuration as TOML tables.
+
+    The name of a backend or farm appears only as its key, and unset members are left out.
 
     Equal configurations give equal tables, whatever the order of the commands that made them.
     """
@@ -79,7 +81,8 @@ def as_tables(configuration: Configuration) -> dict[str, Any]:
             del member["name"]
             member.pop("address", None)
     for name, farm in tables.get("farms", {}).items():
-        # msgspec omits a default only if it is the same object, which differs between processes.
+        # msgspec omits a default only if the value is the very same object, and that can differ
+        # between processes. So always write the selector.
         tables["farms"][name] = {"selector": DEFAULT_SELECTOR, **farm}
     for vhost, target in tables.get("maps", {}).items():
         tables["maps"][vhost] = {target["kind"]: target["name"]}
@@ -89,8 +92,9 @@ def as_tables(configuration: Configuration) -> dict[str, Any]:
 
 
 def from_tables(tables: Mapping[str, Any]) -> Configuration:
-    """The configuration for these tables. Invalid ones raise `ProxyError` or
-    `msgspec.ValidationError`."""
+    """Build a configuration from TOML tables. Raises `ProxyError` or `msgspec.ValidationError` if
+    they are invalid.
+    """
     tables = dict(tables)
     for group in ("backends", "farms"):
         members = tables.get(group)
@@ -190,12 +194,12 @@ def check(configuration: Configuration) -> None:
 
 
 def dumps(configuration: Configuration) -> str:
-    """The configuration as TOML, without `HEAD`. Equal configurations give the same text."""
+    """Return the configuration as TOML, without `HEAD`. Equal configurations give equal text."""
     return "".join(_table((), as_tables(configuration))).lstrip("\n")
 
 
 def loads(text: str) -> Configuration:
-    """The inverse of `dumps`. `ConfigError` names the line or key."""
+    """Parse a configuration from TOML. Raises `ConfigError`, which names the faulty line or key."""
     try:
         tables = tomllib.loads(text)
     except UNDECODABLE as error:
@@ -227,7 +231,7 @@ def _table(path: tuple[str, ...], table: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _is_table(path: tuple[str, ...], key: str, value: object) -> bool:
-    """Whether a value has its own heading; targets of maps are inline."""
+    """Return whether a value gets its own TOML heading. The targets of maps are written inline."""
     if isinstance(value, dict):
         return path != ("maps",) and (path, key) != ((), "default")
     return isinstance(value, list) and bool(value) and isinstance(value[0], dict)
@@ -272,9 +276,9 @@ def load(path: Path, *, missing_ok: bool = False) -> Configuration:
 
 
 def _trust(status: os.stat_result) -> None:
-    """Refuse a file that other users can write: it decides where passwords are sent.
+    """Refuse a configuration file that other users can write, since it decides where passwords go.
 
-    It is usually beside the control socket, in a directory that may be open to all users.
+    The file is usually beside the control socket, in a directory that may be open to all users.
     """
     if status.st_uid not in (0, os.geteuid()) or status.st_mode & stat.S_IWOTH:
         raise ConfigError(
@@ -283,10 +287,10 @@ def _trust(status: os.stat_result) -> None:
 
 
 def save(path: Path, configuration: Configuration) -> None:
-    """Write a file atomically, readable only by its owner, and make its directory if that is
-    missing. Raises `ProxyError` if that fails.
+    """Write the configuration to `path` atomically, creating the directory if necessary. Raises
+    `ProxyError` if that fails.
 
-    It names the accounts and key files in use, which other users need not know.
+    Only the owner can read the file, because it names the accounts and key files in use.
     """
     text = HEAD + dumps(configuration)
     try:
@@ -301,7 +305,9 @@ def save(path: Path, configuration: Configuration) -> None:
 
 
 class SettingDifference(NamedTuple):
-    """A key that differs between the file and the running configuration; None where it is unset."""
+    """A key whose value in the file differs from the running one. None stands for an unset
+    value.
+    """
 
     key: str
     file: Any
@@ -315,7 +321,7 @@ class SettingDifference(NamedTuple):
 
 
 def diff(file: Configuration, running: Configuration) -> list[SettingDifference]:
-    """All keys that differ."""
+    """Return every setting that differs between the file and the running configuration."""
     before, after = dict(_flat(as_tables(file))), dict(_flat(as_tables(running)))
     return [
         SettingDifference(key, before.get(key), after.get(key))

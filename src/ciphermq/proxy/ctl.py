@@ -43,7 +43,7 @@ def quote(name: str) -> str:
 
 def main() -> None:
     """The entry point of the installed commands."""
-    import signal  # not needed for `quote`
+    import signal  # imported here, because modules that only use `quote` don't need it
 
     # End silently at Ctrl-C, or when the reader of the output has closed it, like any Unix tool.
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
@@ -68,7 +68,7 @@ def run(program: str, arguments: list[str]) -> int:
         return _move(path, [*words[2:], *flags])
     if not old and len(words) == 4 and [word.lower() for word in words[:2]] == ["seal", "identity"]:
         words[2:] = _absolute_paths(words[2:])
-    # A single argument may be a whole command.
+    # A single argument may be a whole command line, so it is not quoted.
     line = " ".join(words if old or len(words) == 1 else map(quote, words))
     if "\n" in line:
         sys.stderr.write("A command is one line.\n")
@@ -80,7 +80,7 @@ def run(program: str, arguments: list[str]) -> int:
 def _absolute_paths(places: list[str]) -> list[str]:
     """Make the folders among `places` absolute if all of them exist relative to this process.
     Otherwise the proxy resolves them against its own working directory."""
-    import os.path  # pathlib takes several milliseconds
+    import os.path  # importing pathlib would take several milliseconds
 
     if not all("://" in place or os.path.isdir(place) for place in places):  # noqa: PTH112
         return places
@@ -120,7 +120,7 @@ def _send(path: str, line: bytes, *, old: bool) -> int:
     try:  # noqa: SIM105  (contextlib takes a millisecond)
         proxy.sendall(line, _socket.MSG_NOSIGNAL)
     except OSError:
-        pass  # the proxy may have answered why it closed the connection
+        pass  # the proxy has closed the connection, but may have sent its reason first
     status = _show(proxy, old=old)
     if old or status == b"0":
         return DONE
@@ -130,7 +130,9 @@ def _send(path: str, line: bytes, *, old: bool) -> int:
 
 
 def _show(proxy: _socket.socket, *, old: bool) -> bytes:
-    """Print the answer; return what follows its NUL, which is the status."""
+    """Print the proxy's answer, and return the status, which follows the answer after a NUL
+    byte.
+    """
     out, status = sys.stdout.buffer, b""
     ended = False
     while True:

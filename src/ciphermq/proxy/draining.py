@@ -22,8 +22,8 @@ async def drain_sessions(
     text = f"CONNECTION_FORCED - {drain.reason}"
     for batch, pause in _spread(list(sessions()), drain.spread):
         for session in batch:
-            # Clients reconnect after Close 320. Without it, many report the end of the stream as an
-            # error.
+            # Send Close 320, after which clients reconnect. If the stream just ended, many clients
+            # would report an error.
             session.drain(text)
         if await _within(emptied, pause):
             return 0
@@ -42,7 +42,7 @@ PROXY_DRAIN_STEP: Final = 0.1
 def _spread(
     sessions: Sequence[ProxySession], seconds: float
 ) -> Iterable[tuple[Sequence[ProxySession], float]]:
-    """Batches of sessions, and the pause after each."""
+    """Split the sessions into batches spread over `seconds`. Yield each with the pause after it."""
     steps = max(1, round(seconds / PROXY_DRAIN_STEP))
     size = -(-len(sessions) // steps) or 1
     for at in range(0, len(sessions), size):
@@ -50,7 +50,7 @@ def _spread(
 
 
 async def _within(emptied: asyncio.Event, seconds: float) -> bool:
-    """Whether all sessions have ended within this time."""
+    """Wait up to `seconds` for all sessions to end, and return whether they did."""
     if emptied.is_set() or seconds <= 0:
         return emptied.is_set()
     try:

@@ -30,13 +30,15 @@ _NOTIFICATION, _REQUEST, _RESPONSE, _ERROR = range(4)
 _LAST, _MORE = b"\0", b"\1"
 
 PROXY_DESCRIPTORS: Final = 250
-"""Maximum descriptors in one packet. Linux allows 253."""
+"""Maximum number of file descriptors in one packet between the proxy's processes. Linux allows 253.
+"""
 
 _ANCILLARY: Final = socket.CMSG_SPACE(PROXY_DESCRIPTORS * array.array("i").itemsize)
 
 Handler = Callable[[Any, list[int]], Awaitable[Any]]
-"""Handles one message, and owns its descriptors. If it raises a `CipherMQError`, the sender's
-request raises a `ProxyError`."""
+"""A function that handles one message, and takes ownership of its descriptors. If the function
+raises a `CipherMQError`, the sender's request raises a `ProxyError`.
+"""
 
 _log = get_logger("proxy.ipc")
 
@@ -68,7 +70,7 @@ PROXY_PACKETS_AT_ONCE: Final = 16
 
 
 class MessagePipe:
-    """One end of the connection. Use it only from the event loop's thread."""
+    """One end of a connection between two processes. Use it only from the event loop's thread."""
 
     def __init__(
         self,
@@ -100,7 +102,8 @@ class MessagePipe:
         self._loop.add_reader(sock.fileno(), self._readable)
 
     def ask(self, question: Any, descriptors: Sequence[int] = ()) -> asyncio.Future[Any]:
-        """Send or queue a request before returning; the future resolves to the response.
+        """Send a request, and return a future for the response. The request is sent or queued
+        before this method returns.
 
         The caller keeps `descriptors` open until the response has arrived. The future raises
         `ProxyError` if the request was refused, and `ChannelLost` if the other process has ended.
@@ -215,7 +218,8 @@ class MessagePipe:
         try:
             envelope = _envelopes.decode(message)
         except msgspec.DecodeError:
-            # Later messages can't be trusted either, and nobody may wait for an answer for ever.
+            # After a malformed message, later messages can't be trusted either. Ending the
+            # connection also keeps the sender from waiting for an answer for ever.
             close_all(descriptors)
             self._lose()
             return
@@ -246,7 +250,9 @@ class MessagePipe:
             future.set_result((answer, descriptors) if descriptors else answer)
 
     def _unreadable(self, envelope: _Envelope, error: msgspec.DecodeError) -> None:
-        """Refuse an unknown message, perhaps sent by another version."""
+        """Log a message that can't be decoded, and answer with an error if it is a request. Another
+        version of the proxy may have sent it.
+        """
         _log.error("a message could not be read", reason=str(error))
         if envelope.kind == _REQUEST:
             self._send(envelope.number, _ERROR, f"This version can't read that: {error}")
@@ -278,7 +284,7 @@ class MessagePipe:
 
 
 class WithDescriptors(NamedTuple):
-    """A handler's answer with descriptors; `ask` then returns both as a pair."""
+    """A handler's answer together with descriptors. The sender's `ask` gives both as a pair."""
 
     answer: Any
     descriptors: Sequence[int]

@@ -42,7 +42,7 @@ PROXY_VHOSTS: Final = 10_000
 also bounds a worker's caches of routes and admission rules."""
 
 PROXY_STATISTICS_PERIOD: Final = 1.0
-"""Statistics cover one second, as in amqpprox."""
+"""The default period that each set of statistics covers, as in amqpprox."""
 
 PROXY_WORKER_KILL: Final = 5.0
 """The supervisor kills a worker that has not ended this long after the drain time."""

@@ -75,8 +75,10 @@ def amqpprox(arguments: Sequence[str] | None = None) -> None:
 
 
 def _require(program: str, *extensions: str) -> None:
-    """Exit with one line if an extension is missing. This module imports nothing that needs one
-    before this check."""
+    """Exit with a one-line message if one of these extensions is not installed.
+
+    This module imports code that needs an extension only after this check.
+    """
     for extension in extensions:
         if find_spec(f"ciphermq.{extension}") is None:
             sys.exit(str(missing_extension(program, extension)))
@@ -90,7 +92,7 @@ class _Amqpprox(argparse.ArgumentParser):
 
 
 def default_control() -> Path:
-    """The default path of the control socket, in a directory of this user's own."""
+    """Return the default path of the control socket, which is different for each user."""
     for name in ("RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR"):
         directory = os.environ.get(name, "").partition(":")[0]
         if directory:
@@ -99,7 +101,7 @@ def default_control() -> Path:
 
 
 def default_audit() -> Path | None:
-    """The default directory of the audit trail under systemd; otherwise there is none."""
+    """Return the default directory of the audit trail under systemd, or None elsewhere."""
     directory = os.environ.get("STATE_DIRECTORY", "").partition(":")[0]
     return Path(directory) / "audit" if directory else None
 
@@ -114,7 +116,7 @@ def default_workers() -> int:
 
 
 def parser() -> argparse.ArgumentParser:
-    """The command line of ``ciphermq-proxy``."""
+    """Return the argument parser of ``ciphermq-proxy``."""
     made = argparse.ArgumentParser(
         "ciphermq-proxy",
         description=DESCRIPTION,
@@ -135,7 +137,7 @@ PROXY_WORKERS: Final = 64
 
 
 def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> None:
-    """Add all flags. Flags inherited from amqpprox get both spellings."""
+    """Add all flags. Flags that come from amqpprox also accept that program's spelling."""
     add = parser.add_argument
     add(
         "--config",
@@ -262,7 +264,8 @@ def _milliseconds(text: str) -> int:
 
 def _duration(text: str, unit: str, *, forever: bool = False) -> float:
     if text.startswith("-") and text[1:].replace(".", "", 1).isdecimal():
-        return float(text)  # `_check_simple` refuses it, with amqpprox's exit status
+        # `_check_simple` refuses a negative value later, with amqpprox's exit status.
+        return float(text)
     try:
         return parse_duration(text, unit, forever=forever)
     except UsageError as error:
@@ -270,7 +273,7 @@ def _duration(text: str, unit: str, *, forever: bool = False) -> float:
 
 
 def _destination(text: str) -> Destination:
-    from ciphermq.proxy.model import Destination  # see `_require`
+    from ciphermq.proxy.model import Destination  # imported late: see `_require`
 
     host, colon, port = text.rpartition(":")
     if not (port.isdecimal() and int(port) <= 0xFFFF):
@@ -331,7 +334,8 @@ def _run(
     as_amqpprox: bool = False,
 ) -> None:
     _check_simple(parser, namespace)
-    # These would kill a proxy that is still importing its modules.
+    # Until the supervisor installs its handlers, these signals would kill the process. So ignore
+    # them while the modules are imported.
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGUSR2, signal.SIG_IGN)
     try:

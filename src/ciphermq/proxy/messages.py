@@ -30,11 +30,13 @@ class Begin(_Message, frozen=True, kw_only=True):
     `listeners` in order, followed by that of the session counter if `numbered`."""
 
     worker: int
-    """The worker's index, from 0."""
+    """The worker's index, counted from 0."""
     workers: int
     first_id: int
-    """The id of the worker's first session if not `numbered`; each further one is `workers` higher.
-    A supervisor that was started before an upgrade sends new workers only this."""
+    """The id of the worker's first session, used only if `numbered` is false. Each further id is
+    higher by `workers`. A supervisor of an older version has no shared counter, and sends only this
+    field to the workers that it starts after an upgrade.
+    """
     configuration: Configuration
     console_level: int
     file_level: int
@@ -54,8 +56,9 @@ class Apply(_Message, frozen=True):
 
 
 class ListSessions(_Message, frozen=True):
-    """Ask for the descriptions of all sessions, ordered by id, or of the first `most` whose names
-    contain `part`.
+    """Ask for the descriptions of the sessions, ordered by id.
+
+    Only sessions whose names contain `part` are listed, and no more than `most` of them.
 
     An older process ignores both fields and sends all sessions.
     """
@@ -110,7 +113,7 @@ class StopAccepting(_Message, frozen=True):
     """Close the listening sockets, because the proxy is being replaced or is stopping."""
 
     drain_backlog: bool
-    """First accept the waiting connections; false if another process will accept them."""
+    """Whether to accept the waiting connections first. False if another process will take them."""
 
 
 class Drain(_Message, frozen=True):
@@ -153,19 +156,23 @@ class Recorded(_Message, frozen=True):
 
 
 class MayOpen(_Message, frozen=True):
-    """Ask whether one more session of this vhost may open. If so, the supervisor counts it."""
+    """Ask whether another session of this vhost may open. If so, the supervisor counts the
+    session.
+    """
 
     vhost: str
 
 
 class Closed(_Message, frozen=True):
-    """A session that `MayOpen` has counted has ended."""
+    """Report the end of a session that the supervisor has counted towards the vhost's limits."""
 
     vhost: str
 
 
 class Held(_Message, frozen=True):
-    """The number of the worker's sessions for each vhost that now has a limit."""
+    """The worker's number of sessions in each vhost that has a limit. Sent when the limits
+    change.
+    """
 
     vhosts: Mapping[str, int]
 
@@ -181,8 +188,11 @@ class TakeOver(_Message, frozen=True):
 
 
 class Taken(_Message, frozen=True):
-    """The new process is serving: the old one stops accepting and drains its sessions. From now on
-    the new process forwards messages that concern all sessions to it, as it does to its workers."""
+    """Tell the old process that the new one is serving.
+
+    The old process stops accepting, and drains its sessions. From now on the new process forwards
+    the messages that concern all sessions to the old process, as well as to its own workers.
+    """
 
 
 # --- answers -----------------------------------------------------------------------------------

@@ -28,12 +28,14 @@ LimitKind = Literal[
     "connections",
     "connections_alarm",
 ]
-"""Connections a second (refuse, or only log), bytes a second from the client (slow down, or only
-log), and concurrent connections (refuse, or only log)."""
+"""The kinds of limit on a vhost: new connections a second, bytes a second from a client, and
+concurrent connections. Above a limit, the proxy refuses the connection or slows the client down.
+Above an `_alarm` limit, it only logs a warning.
+"""
 
 Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
 Verbosity = Annotated[int, msgspec.Meta(ge=0, le=5)]
-"""0 fatal … 5 trace."""
+"""A log level, from 0 (only fatal errors) to 5 (trace)."""
 
 VerifyMode = Literal["none", "peer", "fail_if_no_peer_cert", "client_once"]
 SessionAct = Literal["pause", "unpause", "disconnect_graceful", "force_disconnect"]
@@ -105,7 +107,7 @@ class Listener(_Setting, frozen=True, kw_only=True):
 
     @property
     def key(self) -> tuple[int, str]:
-        """No two listeners have the same key."""
+        """The port and address, which identify the listener."""
         return self.port, self.address
 
 
@@ -158,8 +160,8 @@ class AuthService(_Setting, frozen=True):
 class ExternalUser(_Setting, frozen=True):
     """The broker's user for clients that log in with a certificate's name and EXTERNAL.
 
-    `password_file` names the file whose first line is the password, so no configuration, printed
-    or saved, contains a secret.
+    `password_file` names a file whose first line is the password. So the configuration contains no
+    secret when it is printed or saved.
     """
 
     user: str
@@ -174,12 +176,12 @@ class Destination(_Setting, frozen=True):
 
 
 class PublishRule(_Setting, frozen=True, kw_only=True):
-    """Who can open what is published in a virtual host.
+    """A rule that says who can decrypt the messages published to an exchange and routing key.
 
-    `exchange` may have ``*`` for any characters, and is empty for the default exchange.
-    `routing_key` is a topic exchange's pattern. Without `receivers`, messages are sent as they are.
-    `plain` confirms that this is intended, and `strict` requires that confirmation. With `signed`,
-    each message has its own signature.
+    `exchange` may contain ``*`` for any characters, and is empty for the default exchange.
+    `routing_key` is a pattern as in a topic exchange. If there are no `receivers`, messages are
+    sent unencrypted. `plain` confirms that this is intended, and the setting `strict` requires that
+    confirmation. With `signed`, each message has its own signature.
     """
 
     name: str
@@ -192,8 +194,8 @@ class PublishRule(_Setting, frozen=True, kw_only=True):
 
 
 class ConsumeRule(_Setting, frozen=True, kw_only=True):
-    """The consumers of a queue accept only messages sealed under these publish `rules` by these
-    `senders`.
+    """A rule that says which sealed messages a queue's consumers accept: only those that one of the
+    `senders` has sealed under one of the publish `rules`.
 
     `queue` may have ``*`` for any characters. `required` refuses messages that are not sealed.
     `signed` refuses sealed messages without their own signature. `unchanged` refuses messages that
@@ -220,16 +222,16 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
     identity; `keys` is where key records come from: a folder, a web address or a broker's URL.
     Relative paths start at the proxy's working directory.
 
-    `strict` refuses sessions in virtual hosts without rules, and consumers of queues without one.
-    `only` names virtual hosts in which nothing is sent without a rule, even while they have none.
-    `clients` names, by virtual host, the certificates that may connect from other machines.
-    `open_headers` stay readable, for exchanges that route by them.
+    `strict` refuses sessions in virtual hosts without rules, and consumers of queues without a
+    rule. `only` names the virtual hosts in which every publish needs a rule, even while they have
+    no rules. `clients` names, by virtual host, the certificates that may connect from other
+    machines. `open_headers` stay readable, for exchanges that route by them.
     """
 
     identity: str = ""
     keys: str = ""
     publish: tuple[PublishRule, ...] = ()
-    """The first matching rule applies."""
+    """The publish rules, in order. The first one that matches a message applies."""
     consume: tuple[ConsumeRule, ...] = ()
     only: tuple[str, ...] = ()
     clients: Mapping[str, tuple[str, ...]] = {}
@@ -254,8 +256,9 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
 
     def outdates(self, before: SealingSettings, vhosts: Iterable[str]) -> set[str]:
         """Return those `vhosts` whose sessions must reconnect when these settings replace `before`.
-        A session keeps the rules that it started with, so one that predates the first rule would
-        continue in plaintext."""
+        A session keeps the rules that it started with, so a session that is older than the first
+        rule would continue in plaintext.
+        """
         sealed, tightened = before.vhosts | self.vhosts, self.strict and not before.strict
         return {
             vhost
@@ -289,10 +292,10 @@ class Configuration(_Setting, frozen=True, kw_only=True):
     per_source: bool = False
     metrics: Destination | None = None
     hostnames: bool = False
-    """Clients are named by reverse DNS instead of by address (``MAPHOSTNAME DNS``)."""
+    """Whether clients are named by reverse DNS instead of by address (``MAPHOSTNAME DNS``)."""
     sealing: SealingSettings | None = None
     console_level: Verbosity | None = None
-    """None keeps the level of the command line."""
+    """The console's log level, or None to keep the level from the command line."""
     file_level: Verbosity | None = None
 
     @property
@@ -306,11 +309,11 @@ class Configuration(_Setting, frozen=True, kw_only=True):
         return None if limit is None else limit.of(vhost)
 
     def target(self, vhost: str) -> Target | None:
-        """The target of a vhost's sessions: its map, or the default."""
+        """Return the target that the vhost is mapped to, or else the default target."""
         return self.maps.get(vhost, self.default)
 
     def paused(self, vhost: str) -> bool:
-        """Whether new sessions of a vhost are held."""
+        """Return whether the vhost is paused, so that its new sessions have to wait."""
         return self.vhosts.get(vhost, False)
 
 
@@ -343,25 +346,26 @@ class ProxyTimeouts:
     them."""
 
     ingress_tls: float = PROXY_CLIENT_TIMEOUT
-    """The client's PROXY header, if one is expected, and its TLS handshake."""
+    """Timeout for the client's PROXY header, if one is expected, and its TLS handshake."""
     header: float = PROXY_CLIENT_TIMEOUT
-    """The client's protocol header."""
+    """Timeout for the client's protocol header."""
     start_ok: float = PROXY_CLIENT_TIMEOUT
     tune_ok: float = PROXY_CLIENT_TIMEOUT
     open: float = PROXY_CLIENT_TIMEOUT
     admission: float = PROXY_ADMISSION_TIMEOUT
-    """The authentication service, reverse DNS, and limits that the supervisor counts."""
+    """Timeout for admission: the authentication service, reverse DNS and the connection limits."""
     paused_hold: float = PROXY_PAUSED_HOLD
     """How long a client of a paused vhost is held before it is closed with 320."""
     connect: float = PROXY_CONNECT_TIMEOUT
-    """Looking up one backend's name, and connecting by TCP."""
+    """Timeout for looking up one backend's name and connecting to it by TCP."""
     egress_tls: float = proxy_limits.PROXY_BROKER_TIMEOUT
     start: float = proxy_limits.PROXY_BROKER_TIMEOUT
     tune: float = proxy_limits.PROXY_BROKER_TIMEOUT
     open_ok: float = PROXY_OPEN_OK_TIMEOUT
     close_ok: float = PROXY_CLOSE_OK_TIMEOUT
-    """The answer to the proxy's Close outside a drain, and writing the remaining bytes at the
-    end."""
+    """Timeout for the answer to the proxy's Close, except during a drain. It also limits the time
+    for writing the remaining bytes when a session ends.
+    """
     stall: float = proxy_limits.PROXY_STALL_TIMEOUT
     """A peer whose machine acknowledges nothing for this long is disconnected (`session.liveness`).
     An idle peer gets a TCP keepalive after the same time. A machine that acknowledges but accepts
@@ -371,8 +375,9 @@ class ProxyTimeouts:
 
 
 def in_order(configuration: Configuration) -> Configuration:
-    """The configuration with sorted listeners and certificates, so that equal ones compare
-    equal."""
+    """Return a copy with sorted listeners and certificates, so that equivalent configurations
+    compare equal.
+    """
     certificates = sorted(configuration.ingress.certificates, key=lambda one: one.server_name)
     return replace(
         configuration,

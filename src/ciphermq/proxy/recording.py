@@ -31,8 +31,11 @@ class Recorder:
             self._add("connected", session, {**_names(session), "vhost": session.vhost})
 
     def ended(self, session: ProxySession, how: Ending) -> None:
-        """Record the end of a session, unless the client left before a broker was involved: load
-        balancers check the port in that way."""
+        """Record the end of a session.
+
+        Nothing is recorded for a client that left before a broker was involved, because load
+        balancers check the port in that way.
+        """
         if not self.enabled:
             return
         if session.opened:

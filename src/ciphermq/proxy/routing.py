@@ -37,10 +37,10 @@ _log = get_logger("proxy.session")
 
 
 class VhostRoute(NamedTuple):
-    """The backends that a virtual host is mapped to."""
+    """The farm that a virtual host is mapped to, and its usable backends in tiers."""
 
     farm: Farm | None
-    """None for a single backend, which is tried even during its cool-down."""
+    """None if the vhost is mapped to a single backend, which is tried even during its cool-down."""
     tiers: Sequence[Sequence[Backend]]
 
 
@@ -64,9 +64,9 @@ class Router:
         self._log_error = log_error
         self._configuration = configuration
         self._routes: dict[str, VhostRoute] = {}
-        """Cache by virtual host, cleared when the configuration changes."""
+        """A cache of each virtual host's route. It is cleared when the configuration changes."""
         self._tiers: dict[str, Sequence[Sequence[Backend]]] = {}
-        """Cache by farm, cleared when the configuration changes."""
+        """A cache of each farm's tiers. It is cleared when the configuration changes."""
         self._selectors: dict[str, tuple[str, Selector]] = {}
         self._partitions: dict[str, Partition] = {}
 
@@ -84,7 +84,7 @@ class Router:
         self._tiers.clear()
 
     def choose(self, vhost: str, client: str, now: float) -> Sequence[Backend]:
-        """The backends to try, in order; at least one. Raises `Refusal` when there is none."""
+        """Return the backends to try, in order. Raises `Refusal` if there is none."""
         farm, tiers = self._routes.get(vhost) or self._find_route(vhost)
         if farm is None:
             return tiers[0]
@@ -151,13 +151,14 @@ class Router:
                 raise _unmapped(
                     vhost, f"farm '{farm.name}', none of whose backends takes connections"
                 )
-        if len(self._routes) >= limits.PROXY_VHOSTS:  # clients choose the names
+        # Clients choose the vhost names, so the cache must be bounded.
+        if len(self._routes) >= limits.PROXY_VHOSTS:
             self._routes.clear()
         self._routes[vhost] = route
         return route
 
     def _divide(self, farm: Farm) -> Sequence[Sequence[Backend]]:
-        """A farm's tiers, without drained backends."""
+        """Divide a farm's backends into tiers, leaving out drained backends."""
         usable = [
             (self._tier(farm, backend), backend)
             for name in farm.backends

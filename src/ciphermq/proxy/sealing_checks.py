@@ -27,7 +27,9 @@ _QUOTED: Final = re.compile("[\"'\u2018\u201c].*[\"'\u2019\u201d]")
 
 
 def check_settings(settings: SealingSettings, mapped: Collection[str]) -> None:
-    """Raise `ProxyError` for a mistake in a file's rules. `mapped`: see `check_vhost`."""
+    """Raise `ProxyError` for a mistake in the sealing rules of a configuration file. `mapped` holds
+    the virtual hosts that have their own MAP.
+    """
     for vhost in sorted(settings.vhosts):
         check_vhost(vhost, mapped)
     publish: dict[str, list[PublishRule]] = defaultdict(list)
@@ -54,8 +56,9 @@ def check_settings(settings: SealingSettings, mapped: Collection[str]) -> None:
 
 
 def check_vhost(vhost: str, mapped: Collection[str]) -> None:
-    """Raise `ProxyError` for a name that clients are unlikely to send. A name in `mapped`, which
-    has its own MAP, is always accepted."""
+    """Raise `ProxyError` if the vhost's name looks like a mistake, such as a pattern or a quoted
+    name. A name in `mapped` has its own MAP, and is always accepted.
+    """
     if vhost in mapped:
         return
     if not vhost:
@@ -84,7 +87,7 @@ def check_publish_rule(rule: PublishRule, *, strict: bool) -> None:
                 f"{where} has no receivers, so RabbitMQ would read its messages. Name them, or say "
                 "that this is meant with PLAIN (plain = true)."
             )
-        return  # if such a rule matches nothing, nothing leaks
+        return  # a rule without receivers seals nothing, so a typo in its patterns leaks nothing
     if rule.plain:
         raise ProxyError(f"{where} is plain and has receivers: choose one.")
     if rule.exchange in _DEFAULT_EXCHANGE:
@@ -134,7 +137,8 @@ def shadows(first: PublishRule, second: PublishRule) -> bool:
     is conservative: it may miss complex cases."""
     if first.vhost != second.vhost or not matches(first.exchange, second.exchange):
         return False
-    # Only a "#" of the first rule can match a "#" of the second, which is any number of words.
+    # A "#" in the second rule stands for any number of words, so only a "#" in the first rule can
+    # cover it. Test that with no words, and with more words than the first rule has.
     words = len(first.routing_key.split(".")) + 1
     keys = (
         ".".join(

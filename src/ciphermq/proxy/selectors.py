@@ -57,7 +57,9 @@ class Partition(Protocol):
     farm's backends after each change of the configuration."""
 
     def tier(self, backend: Backend, datacenter: str) -> int:
-        """The backend's tier for a proxy in this data centre (empty: unknown)."""
+        """Return the backend's tier. Lower tiers are tried first. `datacenter` is the proxy's own
+        data centre, or empty if that is unknown.
+        """
 
 
 class DatacenterAffinity:
@@ -126,7 +128,8 @@ class RoundRobin:
                 first, longest_ago = backend, last
         chosen[first.name] = self._count
         if len(chosen) > _REMEMBERED:
-            # Forgotten backends were chosen less recently than all others, and count as such.
+            # Keep only the most recently chosen backends. A forgotten backend then counts as never
+            # chosen, so it still comes before the others.
             newest = sorted(chosen, key=chosen.__getitem__)[-_REMEMBERED // 2 :]
             self._chosen = {name: chosen[name] for name in newest}
         others = list(backends)
@@ -148,7 +151,7 @@ class LeastConnections:
 
 
 class ClientHash:
-    """Sends a client always to the same backend, while that is usable.
+    """Always sends a given client to the same backend, as long as that backend is usable.
 
     This is rendezvous hashing: when a backend is added or removed, only its own clients move. All
     workers agree, also after a restart.
@@ -169,7 +172,7 @@ class ClientHash:
 
 
 BUILT_IN: Final = frozenset({RoundRobin, LeastConnections, ClientHash})
-"""Selectors whose results need no check."""
+"""The built-in selectors. The router checks only the results of plug-in selectors."""
 
 SELECTORS: Final = Registry[type[Selector]](
     "ciphermq.proxy.selectors",

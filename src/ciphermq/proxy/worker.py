@@ -164,7 +164,7 @@ class Worker:
             prepare(sock, self._context.timeouts.stall)
 
     def _make_context(self, contexts: TlsContexts) -> SessionContext:
-        """The context for sessions that start from now on."""
+        """Return the context for sessions that start from now on."""
         return SessionContext(
             admission=self._admission,
             router=self._router,
@@ -211,7 +211,9 @@ class Worker:
             self._set_rates(before)
 
     async def _refresh_sealing(self) -> None:
-        """Refresh at the start, after each change of the rules, and every `AMQP_REFRESH`."""
+        """Refresh the sealing service at the start, after each change of the sealing settings, and
+        every `AMQP_REFRESH` seconds.
+        """
         while True:
             self._sealing_changed.clear()
             if self._admission.sealing is not None:
@@ -237,8 +239,9 @@ class Worker:
         elif self._is_still_mapped(session):
             session.disconnect_graceful()
         else:
-            # The virtual host has moved to another broker, so what the client has sent meanwhile
-            # must not reach this one. The client publishes unconfirmed messages again.
+            # The virtual host has moved to another broker. What the client sent during the pause
+            # must not reach the old broker, so disconnect from it at once. The client will publish
+            # its unconfirmed messages again.
             session.disconnect_backend()
 
     def _is_still_mapped(self, session: ProxySession) -> bool:
@@ -312,7 +315,8 @@ class Worker:
 
     async def _drain(self, drain: messages.Drain) -> int:
         cut = await drain_sessions(lambda: list(self._sessions.values()), self._emptied, drain)
-        # The supervisor may read nothing from this process after the answer.
+        # The supervisor may stop reading from this process once it has the answer. So send the
+        # remaining log lines and audit events first.
         self._lines.pass_on()
         self._recorder.flush()
         if isinstance(self._router, SharedRouter):
@@ -340,7 +344,7 @@ class Worker:
         return found
 
     def _send_log(self, file: bytes, console: bytes) -> None:
-        """Send log lines to the supervisor. If it is slow, drop lines instead of using memory."""
+        """Send log lines to the supervisor. Drop them if too many bytes are waiting to be sent."""
         if self._channel.queued > PROXY_LOG_BACKLOG:
             self._dropped += file.count(b"\n") or console.count(b"\n")
             return

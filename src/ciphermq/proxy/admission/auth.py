@@ -7,9 +7,9 @@ The messages are amqpprox's (proto3; empty and zero fields are omitted)::
     answer    1: result (0 allow, 1 deny) · 2: reason string · 3: sasl, instead of the client's
     sasl      1: mechanism string · 2: credentials bytes
 
-It fails closed: a service that is unreachable, times out or sends a malformed answer has denied,
-because it may be all that keeps unauthenticated peers out. A status other than 200 also denies,
-whatever the body says (an empty body would mean "allow").
+Authentication fails closed, because the service may be all that keeps unauthenticated peers out.
+The client is denied if the service is unreachable, times out or sends a malformed answer. A status
+other than 200 also denies, whatever the body says (an empty body would mean "allow").
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def _varint(value: int) -> bytes:
 
 
 def _fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
-    """Field numbers and values, in order."""
+    """Yield the number and value of each protobuf field, in order."""
     at = 0
     while at < len(data):
         tag, at = _read_varint(data, at)
@@ -151,8 +151,9 @@ class Authenticator:
     async def admit(
         self, request: ConnectionRequest, credentials: bytes | None = None
     ) -> Admission:
-        """Return the admission, with any credentials that the service substitutes. Raises `Refusal`
-        (403) with the reason."""
+        """Ask the service about a client, and return its admission with any credentials that the
+        service substitutes. Raises `Refusal` (403) if the client is denied.
+        """
         try:
             answer = await self._ask(encode_request(request, credentials))
         except ProxyError as error:
@@ -175,7 +176,7 @@ class Authenticator:
             await self._client.aclose()
 
     async def _ask(self, question: bytes) -> AuthReply:
-        # Imported here, because it adds a fifth of a second and 15 MB to a worker's start.
+        # Imported here, because httpx adds a fifth of a second and 15 MB to a worker's start.
         import httpx
 
         if self._client is None:

@@ -44,7 +44,7 @@ class ClientRules(NamedTuple):
     limited: bool
     """Whether the supervisor, which counts across all workers, must be asked about each client."""
     admission: Admission
-    """The grant for a client if neither authentication nor reverse DNS adds anything."""
+    """The result for an admitted client, unless authentication or reverse DNS adds to it."""
 
 
 class ClientRulesByVhost(dict[str, ClientRules]):
@@ -65,7 +65,8 @@ class ClientRulesByVhost(dict[str, ClientRules]):
                 data_rate_alarm=now.limit("data_rate_alarm", vhost),
             ),
         )
-        if len(self) >= limits.PROXY_VHOSTS:  # clients choose the names
+        # Clients choose the vhost names, so the cache must be bounded.
+        if len(self) >= limits.PROXY_VHOSTS:
             self.clear()
         self[vhost] = rules
         return rules
@@ -114,7 +115,8 @@ class AdmissionController:
         number: int,
         held: Callable[[], AbstractContextManager[None]],
     ) -> Admission:
-        """Admit a client, whose session has this `number` until `release`. Raises `Refusal`.
+        """Admit a client, or raise `Refusal`. Call `release` with the same session `number` when
+        the session ends.
 
         While the virtual host is paused the client waits, within ``with held():``. Cancel the call
         if the client disconnects.
@@ -159,8 +161,9 @@ class AdmissionController:
         if asking is None:
             self._uncount_and_tell(number)
         else:
-            # Wait for the decision. If the supervisor refuses this client, reporting its end would
-            # make the count one too low.
+            # The supervisor has not decided about this session yet, so wait for its answer. It
+            # doesn't count a refused session, and reporting the end of such a session would make
+            # its count too low.
             asking.add_done_callback(partial(self._on_late_answer, number))
 
     async def _authenticate(self, request: ConnectionRequest) -> Admission:

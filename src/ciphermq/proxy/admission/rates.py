@@ -94,10 +94,11 @@ PROXY_RATES: Final = 10_000
 
 
 class ConnectionLimits:
-    """The connection rates and caps of all virtual hosts, which the supervisor counts across all
-    workers.
+    """Enforces the limits on each virtual host's connection rate and number of connections. It runs
+    in the supervisor, and counts across all workers.
 
-    A holder is a worker. Its connections stop counting when it dies.
+    `holder` identifies the worker that has a connection. When a worker dies, its connections stop
+    counting.
     """
 
     def __init__(self) -> None:
@@ -130,8 +131,8 @@ class ConnectionLimits:
             if len(buckets) >= self._sweep[kind]:
                 for name in [name for name, one in buckets.items() if one.is_full(now)]:
                     del buckets[name]
-                # Unauthenticated peers choose the names, so amortise the sweep: it must not run for
-                # every new name.
+                # Unauthenticated peers choose the vhost names, so a sweep must not run for every
+                # new name. Wait until the number of buckets has doubled.
                 self._sweep[kind] = max(PROXY_RATES, 2 * len(buckets))
             bucket = buckets[vhost] = TokenBucket(limit, now)
         return bucket.take(now)

@@ -33,7 +33,7 @@ class ConnectionRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The client's address, from the socket or a PROXY header."""
     client_port: int
     connection_name: str
-    """Client-property `connection_name`; empty if there is none."""
+    """The client property `connection_name`, or empty if the client sent none."""
     mechanism: str
     credentials: Credentials
     listen_port: int
@@ -49,10 +49,10 @@ class Admission:
     mechanism: str | None = None
     credentials: Credentials | None = field(default=None, repr=False)
     auth_reason: str | None = None
-    """Goes to the broker as client-property `amqpprox_auth`."""
+    """The authentication service's reason. The broker gets it as the property `amqpprox_auth`."""
     client_name: str | None = None
     """The host name (reverse DNS) that replaces the client's address in `amqpprox_client`."""
     data_rate: int | None = None
-    """Bytes a second from the client; more than that is delayed."""
+    """The limit on bytes a second from the client. A faster client is slowed down."""
     data_rate_alarm: int | None = None
     """Bytes a second from the client, beyond which a warning is logged, at most once a second."""

@@ -5,7 +5,7 @@ Each worker writes two small `tables` and reads those of the others::
     health     for each backend that has failed, what the worker knows of it
     sessions   for each backend, how many sessions the worker has there
 
-The others notice when a table has lost its writer, and stop counting the dead worker's sessions.
+When a worker dies, the others notice that its table has no writer, and stop counting its sessions.
 
 Connection limits are not here: the supervisor checks them serially. Workers that read each other's
 counts could admit too many clients at the same moment.
@@ -39,9 +39,9 @@ _FORMAT: Final = 1
 """The version of the two formats below. After an upgrade, a restarted worker may run newer code
 than the others, and must not read a format that it doesn't know."""
 _HEALTH: Final = Struct("=255sQIdd64s")
-"""The backend's name, its event counter, and the fields of its failure record."""
+"""An entry of the health table: the backend's name, its event counter, and its failure record."""
 _SESSIONS: Final = Struct("=255sI")
-"""The backend's name, and how many sessions it has."""
+"""An entry of the sessions table: the backend's name, and its number of sessions."""
 _WITHOUT_COUNTS: Final = frozenset({"round-robin", "client-hash"})
 """Selectors that don't look at the numbers of sessions."""
 
@@ -54,14 +54,16 @@ takes a few microseconds for each worker and backend."""
 
 
 class SharedTable:
-    """This worker's table of one kind, and those of the others."""
+    """One kind of shared table: the copy that this worker writes, and readers for the other
+    workers' copies.
+    """
 
     def __init__(
         self, directory: Path, kind: str, worker: int, workers: int, value_size: int
     ) -> None:
         kind = f"{kind}.{_FORMAT}"
         self.path = directory / f"{kind}-{worker}"
-        self.path.unlink(missing_ok=True)  # left by a worker that has died
+        self.path.unlink(missing_ok=True)  # a worker that has died may have left the file
         self._own = create_table(
             self.path, "cuckoo", slots=_SLOTS, key_size=_KEY, value_size=value_size
         )
@@ -121,7 +123,8 @@ class SharedTable:
 def _is_written(table: TableReader) -> bool:
     try:
         return table.has_writer
-    except (FileNotFoundError, TableError):  # it has just been replaced, and deleted
+    # The table has just been replaced, and its file deleted.
+    except (FileNotFoundError, TableError):
         return False
 
 
@@ -148,7 +151,7 @@ class SharedHealth(Health):
                     continue
                 entries = table.items()
             except (FileNotFoundError, TableError):
-                continue  # it is being written; the next session retries
+                continue  # the other worker is writing its table; the next session will try again
             self._read[worker] = state
             for _, value in entries:
                 named, events, failures, until, probe_until, error = _HEALTH.unpack(value)
@@ -240,7 +243,8 @@ class SharedRouter(Router):
             for worker, table in self._tables[1].others(now).items():
                 try:
                     entries = [_SESSIONS.unpack(value) for _, value in table.items()]
-                except (FileNotFoundError, TableError):  # it is being written
+                # The other worker is writing its table, so keep its previous counts.
+                except (FileNotFoundError, TableError):
                     self._others[worker] = before.get(worker, Counter())
                 else:
                     self._others[worker] = Counter(
@@ -261,10 +265,10 @@ class SharedRouter(Router):
             self._tables[1].put(named, _SESSIONS.pack(named, self._own[name]))
 
     def remove(self) -> None:
-        """Delete this worker's files, because it is about to end. It can still write to them."""
+        """Delete this worker's files, because it is about to end. The open tables stay writable."""
         for table in self._tables:
             table.path.unlink(missing_ok=True)
-        with contextlib.suppress(OSError):  # other workers still have files there
+        with contextlib.suppress(OSError):  # this fails while other workers still have files there
             self._directory.rmdir()
 
 
@@ -285,12 +289,14 @@ def _decode(padded: bytes) -> str:
 def _directory() -> Path:
     """Return the directory that this proxy's workers share.
 
-    Its name contains the supervisor's process id and start time, which only they have in common.
+    The directory's name contains the supervisor's process id and start time, which distinguish this
+    proxy from any other.
     """
     family = f"ciphermq-proxy-{os.geteuid()}-{Path('/proc/self/ns/pid').stat().st_ino}-"
     for other in _MEMORY.glob(f"{family}*"):
         pid, _, began = other.name.removeprefix(family).partition("-")
-        if began != _start_time(pid):  # a proxy that was killed with all of its workers
+        # Left behind by a proxy that was killed with all of its workers.
+        if began != _start_time(pid):
             shutil.rmtree(other, ignore_errors=True)
     parent = str(os.getppid())
     directory = _MEMORY / f"{family}{parent}-{_start_time(parent)}"

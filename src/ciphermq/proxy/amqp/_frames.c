@@ -1,6 +1,6 @@
 /* Finds AMQP frames, as `Scanner._walk` and `FrameReader.next` in frames.py do, but much faster.
 
-   Incomplete and malformed frames are left to them. */
+   Incomplete and malformed frames are left to those Python methods. */
 
 #define Py_LIMITED_API 0x030B0000 /* one build for Python 3.11 and all later ones */
 #define PY_SSIZE_T_CLEAN

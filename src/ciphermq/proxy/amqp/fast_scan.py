@@ -34,7 +34,7 @@ Data = bytearray | bytes
 _LONGEST: Final = 8
 """Maximum frames in a repeating pattern. A delivery and an acknowledgement are four."""
 _REPEATS: Final = 8
-"""Fewer repetitions than this are walked."""
+"""A pattern is used only if it can repeat this often. Shorter runs are checked frame by frame."""
 _MOST_REPEATS: Final = 8192
 _FILL: Final = [bytes([value]) * _MOST_REPEATS for value in range(256)]
 _KNOWN_MOST: Final = 4096
@@ -148,12 +148,13 @@ class FrameShape:
         elif self._stepped > self._pays * len(self._sizes):
             self._many = _messages(*self._heads, frozenset(self._sizes))
             self._stepped = 0
-            self._pays *= 2  # back off, in case new sizes keep appearing
+            # Wait longer before the next compilation, in case new sizes keep appearing.
+            self._pays *= 2
         return at, frames + 3 * messages
 
     def _step(self, data: Data, at: int, size: int) -> tuple[int, int]:
         """Skip messages one by one; return the new offset and the number of messages."""
-        if not at:  # the end byte before it was in another chunk
+        if not at:  # the check needs the previous frame's end byte, which was in another chunk
             return at, 0
         unpack, bodies, first, second = self._unpack, _BODIES, self._first, self._second
         ahead, met = self._before, self._sizes.add
@@ -174,12 +175,13 @@ class FrameShape:
             met(three)
             messages += 1
         if messages and (end >= size or data[end] != END):
-            end, messages = before, messages - 1  # incomplete or malformed: the scanner walks it
+            # The last message is incomplete or malformed, so leave it to the scanner.
+            end, messages = before, messages - 1
         return end + 1, messages
 
 
 _AT_ONCE: Final = 32
-"""Messages in one match of the expression."""
+"""The number of messages that one match of the regular expression skips."""
 _MOST_SIZES: Final = 128
 """Maximum body sizes in the regular expression. They are tried one after another, so more would be
 slower than `_step`. Compiling also takes up to 8 ms, during which all sessions of the worker

@@ -40,7 +40,7 @@ _CLOSING: Final = {
     bytes((0, CLASS_CONNECTION, 0, CLOSE_OK)): CLOSE_OK,
 }
 _MIN_FAST_CHUNK: Final = 1024
-"""Chunks smaller than this are walked."""
+"""Chunks up to this size are checked frame by frame, without the fast paths."""
 _MIN_SKIPPED: Final = 24
 """A fast path that skips fewer frames than this isn't worth trying on the next chunk."""
 _MAX_BACKOFF: Final = 64
@@ -72,7 +72,7 @@ class Frame(msgspec.Struct, frozen=True):
 
 
 class FrameReader:
-    """Bytes in, whole frames out."""
+    """Collects received bytes, and splits them into whole frames."""
 
     def __init__(self, limit: int = limits.AMQP_FRAME) -> None:
         """`limit` is the maximum payload of a frame."""
@@ -84,7 +84,7 @@ class FrameReader:
         self.held += data
 
     def next(self) -> Frame | None:
-        """The next frame, or None until more has come. Raises `AmqpFault` (501)."""
+        """Return the next frame, or None if it is incomplete. Raises `AmqpFault` (501)."""
         held = self.held
         if compiled.next_frame is not None:
             found = compiled.next_frame(held, self._limit)
@@ -229,7 +229,9 @@ class Scanner:
 
     @property
     def begun(self) -> bytes:
-        """The start of a frame that is too short to identify: ten bytes at most."""
+        """The bytes of an incomplete frame that are too few to identify it. There are ten at
+        most.
+        """
         return self._head
 
     def scan(self, data: bytearray | bytes, size: int) -> None:

@@ -29,7 +29,7 @@ class AmqpRole(Enum):
 
 
 class HandshakeState(StrEnum):
-    """A handshake state. Its value names what is awaited, for messages."""
+    """A state of the handshake. Its value names what the proxy waits for, for error messages."""
 
     HEADER = "the protocol header"
     START_OK = "StartOk"
@@ -45,7 +45,8 @@ class HandshakeState(StrEnum):
     """The proxy has sent Close."""
     CLOSED = "nothing: the connection is closed"
 
-    __hash__ = str.__hash__  # Enum's own is written in Python, and this is looked up often
+    # Enum's own `__hash__` is written in Python, and too slow for the frequent lookups.
+    __hash__ = str.__hash__
 
 
 class ConnectionMethod(Enum):
@@ -68,7 +69,8 @@ class ConnectionMethod(Enum):
     UPDATE_SECRET = 70
     UPDATE_SECRET_OK = 71
 
-    __hash__ = object.__hash__  # Enum's own is written in Python, and this is looked up often
+    # Enum's own `__hash__` is written in Python, and too slow for the frequent lookups.
+    __hash__ = object.__hash__
 
 
 class HandshakeRule(NamedTuple):
@@ -82,7 +84,7 @@ class HandshakeRule(NamedTuple):
 FIRST: Final = {AmqpRole.BROKER: HandshakeState.HEADER, AmqpRole.CLIENT: HandshakeState.START}
 
 TABLE: Final[Mapping[tuple[HandshakeState, ConnectionMethod], HandshakeRule]] = {
-    # as a broker
+    # The proxy acts as a broker, towards a client.
     (HandshakeState.HEADER, ConnectionMethod.PROTOCOL_HEADER): HandshakeRule(
         HandshakeState.START_OK, "Start"
     ),
@@ -105,7 +107,7 @@ TABLE: Final[Mapping[tuple[HandshakeState, ConnectionMethod], HandshakeRule]] = 
     (HandshakeState.HELD, ConnectionMethod.CLOSE): HandshakeRule(
         HandshakeState.CLOSED, "CloseOk", "the proxy leaves the broker"
     ),
-    # as a client
+    # The proxy acts as a client, towards a broker.
     (HandshakeState.START, ConnectionMethod.START): HandshakeRule(
         HandshakeState.TUNE,
         "StartOk, TuneOk, Open",
@@ -129,7 +131,7 @@ TABLE: Final[Mapping[tuple[HandshakeState, ConnectionMethod], HandshakeRule]] = 
     (HandshakeState.OPEN_OK, ConnectionMethod.CLOSE): HandshakeRule(
         HandshakeState.CLOSED, "CloseOk", "the proxy tells the client"
     ),
-    # as either
+    # The proxy has sent Close, in either role.
     (HandshakeState.CLOSING, ConnectionMethod.CLOSE): HandshakeRule(
         HandshakeState.CLOSED, "CloseOk"
     ),
@@ -137,7 +139,7 @@ TABLE: Final[Mapping[tuple[HandshakeState, ConnectionMethod], HandshakeRule]] = 
 }
 
 _OVER: Final = frozenset({HandshakeState.DONE, HandshakeState.CLOSED})
-# In Python 3.11 an enum member lookup costs as much as a function call.
+# These aliases are for speed: in Python 3.11 an enum lookup costs as much as a function call.
 _AT_HEADER: Final = HandshakeState.HEADER
 _HELD: Final = HandshakeState.HELD
 _CLOSING: Final = HandshakeState.CLOSING
@@ -159,7 +161,7 @@ _ALLOWED: Final = {
 
 
 class Step(msgspec.Struct, frozen=True):
-    """A method that the table allowed."""
+    """A received method that `TABLE` allows in the current state."""
 
     method: ConnectionMethod
     frame: bytes
@@ -196,7 +198,7 @@ class Handshake(FrameReader):
         self.state = HandshakeState.CLOSING
 
     def next_step(self) -> Step | None:
-        """The next method, or None until more has come. Raises `AmqpFault`."""
+        """Return the next method, or None if more bytes are needed. Raises `AmqpFault`."""
         if self.state is _AT_HEADER:
             return self._header()
         if compiled.next_method is not None:

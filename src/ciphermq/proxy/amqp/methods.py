@@ -15,8 +15,9 @@ PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
 OK: Final = 200
 CONNECTION_FORCED: Final = 320
 COME_AGAIN: Final = "CONNECTION_FORCED - the proxy asks you to connect again"
-"""Sent with code 320, like a broker that shuts down. After code 200 some clients (kombu) don't
-reconnect."""
+"""The text of a Close that asks the client to reconnect. It is sent with code 320, as by a broker
+that shuts down, because some clients (kombu) don't reconnect after code 200.
+"""
 ACCESS_REFUSED: Final = 403
 SYNTAX_ERROR: Final = 502
 COMMAND_INVALID: Final = 503
@@ -28,7 +29,7 @@ NOT_IMPLEMENTED: Final = 540
 INTERNAL_ERROR: Final = 541
 
 MOST_TEXT: Final = 255
-"""A reply text is a short string (section 4.2.5.3)."""
+"""The maximum bytes in a reply text, which is a short string (section 4.2.5.3)."""
 
 HEARTBEAT_FRAME: Final = b"\x08\x00\x00\x00\x00\x00\x00\xce"
 
@@ -56,8 +57,9 @@ def _frame(method: Method) -> bytes:
 
 PRODUCT: Final = "RabbitMQ"
 VERSION: Final = "3.8.0"
-"""The broker version announced until a real one is known. It has all of `CAPABILITIES`, and
-per-consumer prefetch, which Celery infers from the version."""
+"""The broker version that the proxy announces until it knows a real one. This version has all of
+`CAPABILITIES`. It also has per-consumer prefetch, which Celery infers from the version.
+"""
 
 
 @lru_cache(256)

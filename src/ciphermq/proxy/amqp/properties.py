@@ -23,10 +23,10 @@ _SIZE: Final = Struct(">I")
 
 
 class StartOk(NamedTuple):
-    """A client's StartOk. `response` holds its password: its repr hides it."""
+    """A client's StartOk. `response` holds the password, so `repr` leaves it out."""
 
     properties: bytes
-    """The table without its length."""
+    """The encoded table of client properties, without its length prefix."""
     mechanism: str
     response: bytes
     locale: bytes
@@ -43,7 +43,7 @@ client is still unauthenticated. Real clients send about ten."""
 
 
 def read_start_ok(payload: bytes) -> StartOk:
-    """The parts of a StartOk method. Raises `AmqpFault` (502)."""
+    """Parse the payload of a StartOk. Raises `AmqpFault` (502)."""
     if compiled.read_start_ok is not None:
         parts = compiled.read_start_ok(payload, Field, AMQP_FIELDS)
         if parts is not None:
@@ -68,7 +68,7 @@ def read_start_ok(payload: bytes) -> StartOk:
 
 
 def read_start_fields(payload: bytes) -> Mapping[bytes, Field]:
-    """A broker's properties, by name, from its Start. Raises `AmqpFault` (502)."""
+    """Return the server properties in a broker's Start, by name. Raises `AmqpFault` (502)."""
     table, _ = read_long(payload, 6)
     return {field.name: field for field in fields(table)}
 
@@ -101,7 +101,7 @@ def without(table: bytes, names: Collection[bytes]) -> bytes:
 
 
 def text_field(found: Mapping[bytes, Field], name: bytes) -> str:
-    """A string field's text; empty when there is no such field."""
+    """Return the text of a string field, or "" if there is no such field."""
     field = found.get(name)
     return field.value.decode("utf-8", "replace") if field and field.type == "S" else ""
 
@@ -130,7 +130,7 @@ def capability(found: Mapping[bytes, Field], name: bytes) -> bool:
 
 
 def read_open(payload: bytes) -> str:
-    """The virtual host that an Open asks for. Raises `AmqpFault` (502)."""
+    """Return the virtual host that an Open asks for. Raises `AmqpFault` (502)."""
     vhost, _ = read_short(payload, 4)
     try:
         return vhost.decode("utf-8")
@@ -141,6 +141,6 @@ def read_open(payload: bytes) -> str:
 
 
 def read_close(payload: bytes) -> tuple[int, str]:
-    """Reply code and text of a Close. Raises `AmqpFault` (502)."""
+    """Return the reply code and text of a Close. Raises `AmqpFault` (502)."""
     text, _ = read_short(payload, 6)
     return int.from_bytes(payload[4:6], "big"), text.decode("utf-8", "replace")

@@ -29,19 +29,19 @@ class Tune(NamedTuple):
     channel_max: int
     frame_max: int
     heartbeat: int
-    """Seconds."""
+    """The heartbeat interval in seconds."""
 
 
 @lru_cache(1024)  # most peers send the same values
 def read_tune(payload: bytes) -> Tune:
-    """The numbers of a Tune or TuneOk. Raises `AmqpFault` (502)."""
+    """Return the limits in the payload of a Tune or TuneOk. Raises `AmqpFault` (502)."""
     if len(payload) != _METHOD + _LIMITS.size:
         raise AmqpFault(SYNTAX_ERROR, "SYNTAX_ERROR - TuneOk has 12 bytes, and so has Tune")
     return Tune(*_LIMITS.unpack_from(payload, _METHOD))
 
 
 def with_tune(frame: bytes, tune: Tune) -> bytes:
-    """A Tune's or TuneOk's whole frame with these numbers."""
+    """Return a copy of a Tune or TuneOk frame with the limits of `tune`."""
     return frame[: -1 - _LIMITS.size] + _LIMITS.pack(*tune) + frame[-1:]
 
 

@@ -16,7 +16,8 @@
 
 enum { START_OK = 11 };
 
-/* Real clients send about ten. A StartOk with more is left to Python. */
+/* The most client properties in a StartOk that this module handles. Real clients send about ten.
+ * A StartOk with more is left to Python. */
 enum { MAX_FIELDS = 256 };
 
 /* The total size of all stored StartOk frames. */
@@ -197,7 +198,7 @@ answers_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUS
             return NULL;
         sent = length ? send(self->file, bytes, (size_t)length, MSG_NOSIGNAL) : 0;
         if (sent < 0)
-            break; /* Python will see why */
+            break; /* Python will send the answer itself, and see the error */
         at += taken;
         self->done++;
         self->written += length;
@@ -245,7 +246,7 @@ static PyMethodDef functions[] = {
     {NULL, NULL, 0, NULL},
 };
 
-/* ISO C does not have this conversion, which Python's API needs. */
+/* Python's API needs a function pointer as `void *`, a conversion that ISO C lacks. */
 #define POINTER(function) __extension__(void *)(function)
 
 static PyType_Slot slots[] = {

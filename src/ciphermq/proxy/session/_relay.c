@@ -91,7 +91,8 @@ relay_dealloc(PyObject *object)
     Py_DECREF(type);
 }
 
-/* Whether `size` bytes are whole frames; counts them, and notes the last Close or CloseOk. */
+/* Returns whether `data` consists of whole frames. Adds their number to `frames`, and stores the
+ * method number of the last Close or CloseOk in `closing`. */
 static int
 is_whole(const Relay *self, const uint8_t *data, Py_ssize_t size, long long *frames, int *closing)
 {
@@ -168,7 +169,7 @@ static PyMethodDef methods[] = {
     {NULL, NULL, 0, NULL},
 };
 
-/* ISO C does not have this conversion, which Python's API needs. */
+/* Python's API needs a function pointer as `void *`, a conversion that ISO C lacks. */
 #define POINTER(function) __extension__(void *)(function)
 
 static PyType_Slot slots[] = {

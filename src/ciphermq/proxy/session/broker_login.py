@@ -56,20 +56,24 @@ _HERE: Final = socket.gethostname()
 _OWN_PROPERTIES: Final = frozenset(
     {b"amqpprox_client", b"amqpprox_host", b"amqpprox_auth", b"amqpprox_certificate"}
 )
-"""Client properties that brokers may trust as set by the proxy. The client's own are removed."""
+"""Client properties that the proxy sets, and that brokers may trust. If a client sends properties
+with these names, the proxy removes them.
+"""
 
 _OTHERS_MAY_ACCEPT: Final = frozenset({methods.CONNECTION_FORCED, methods.INTERNAL_ERROR})
-"""A broker that closes with one of these is stopping or failing: another may accept the client."""
+"""Reply codes of a broker that is stopping or failing. Another broker may accept the client."""
 _NODE_LIMITS: Final = ("node connection limit", "limit cannot be queried")
 """RabbitMQ's texts in a Close 530 that concerns only this node: it has reached its connection
 limit, or can't check it. Limits of a virtual host or a user apply to the whole cluster."""
 
 _MOST_CUT_OFF: Final = 2
-"""Stop after this many brokers have dropped a client's login without a Close: the login itself is
-at fault. The others would do the same after 3 s each, and the client would time out first."""
+"""Stop trying brokers once this many have dropped a client's login without a Close, because then
+the login itself is at fault. Each further broker would take 3 s to do the same, and the client
+would time out.
+"""
 
 
-# In Python 3.11 an enum member lookup costs as much as a function call.
+# These aliases are for speed: in Python 3.11 an enum lookup costs as much as a function call.
 _AS_CLIENT: Final = AmqpRole.CLIENT
 _AT_START: Final = HandshakeState.START
 _AT_TUNE: Final = HandshakeState.TUNE
@@ -96,15 +100,17 @@ class Declined(msgspec.Struct, frozen=True):
     tried."""
 
     close: bytes | None
-    """The broker's Close. None when it just ended the connection, as brokers do to old clients with
-    a wrong login."""
+    """The broker's Close frame, or None if the broker just ended the connection. Brokers do that to
+    old clients whose login is wrong.
+    """
     elsewhere: bool = False
-    """The refusal concerns only this broker: another one may accept the client."""
+    """Whether the refusal concerns only this broker, so that another one may accept the client."""
 
 
 class LoginFailed(Exception):
-    """A broker that responds has ended the handshake. The client's data may be the cause, so this
-    says nothing about the broker's health."""
+    """A broker answered, but then ended the handshake. The client's data may be the cause, so this
+    doesn't count against the broker's health.
+    """
 
 
 class LoginCutOff(LoginFailed):
@@ -113,11 +119,13 @@ class LoginCutOff(LoginFailed):
 
 
 class LimitsChanged(LoginFailed):
-    """The broker's limits are lower than before, and the proxy has agreed to the old ones."""
+    """The broker has lowered its limits, but the proxy had already sent TuneOk for the old
+    limits.
+    """
 
 
 class ClientLogin:
-    """The client's handshake, prepared for brokers."""
+    """The StartOk, TuneOk and Open of a client, prepared for sending to a broker."""
 
     __slots__ = (
         "_added", "_listen_port", "_start_ok", "agreed", "offered", "open", "spare_channel",
@@ -167,7 +175,9 @@ class ClientLogin:
         self._listen_port = request.listen_port
 
     def user(self) -> str:
-        """The user that the client logs in as, if the SASL mechanism shows it."""
+        """Return the user that the client logs in as, or "" if the SASL mechanism doesn't show
+        it.
+        """
         return user_name(self._start_ok.mechanism, self._start_ok.response)
 
     def reads_refusals(self) -> bool:
@@ -175,7 +185,7 @@ class ClientLogin:
         return capability(self._start_ok.fields, b"authentication_failure_close")
 
     def start_ok(self, port: int) -> bytes:
-        """The StartOk frame for a broker, on a connection from the proxy's `port`.
+        """Return the StartOk frame to send to a broker. `port` is the connection's local port.
 
         Brokers accept 4,096 bytes before the login (RabbitMQ from 4.1 on 8,192, or its configured
         size), and end a connection that sends more. So the proxy omits those of its own properties
@@ -233,7 +243,7 @@ async def log_in(
             try:
                 reply = await handshake.run(source, tls)
             except LimitsChanged:
-                reply = await handshake.run(source, tls)  # with its new limits
+                reply = await handshake.run(source, tls)  # retry with the broker's new limits
         except LoginFailed as error:
             result = "took the login"
             _log.warning("backend passed over", backend=backend.name, reason=str(error))
@@ -283,12 +293,12 @@ class BrokerHandshake:
         self._sent: Tune | None
         """The limits in the proxy's TuneOk, once that is sent."""
         self._allowed: Tune
-        """The broker's limits that `_sent` fits."""
+        """The broker's limits from which `_sent` was calculated."""
         self._answers: Answers | None = None
         """The C accelerator, while it handles the handshake instead of this object."""
 
     async def run(self, source: Callable[[], ClientAddress], tls: TlsContexts) -> BrokerReply:
-        """The broker's answer to the client's login. Can be called again to retry.
+        """Connect and log in, and return the broker's answer. Call this again to retry.
 
         Raises `CipherMQError`, `OSError` or `LoginFailed` when another broker should be tried; then
         the connection is closed.
@@ -317,18 +327,20 @@ class BrokerHandshake:
         login += self._tune_ok_open(self._greeting.tunes[self._backend.name])
         steps = (start, login), (tune, b"")
         self._answers = make(end.fd, BUFFER, limits.AMQP_FIRST_FRAME, steps, self._on_other)
-        # No step can time out earlier than this.
+        # The accelerator doesn't update the deadline after each step. So set the shortest timeout,
+        # and let `_catch_up` work out the real deadline if that one passes.
         soonest = min(timeouts.start, timeouts.tune, timeouts.open_ok)
         self._deadline.set(soonest, _AT_START, self._on_soonest)
         end.on_readable(self._answers)
 
     def _on_other(self, at: int, size: int, unsent: bytes) -> None:
-        """The accelerator has read something other than the expected step, or the broker has
-        disconnected."""
+        """Take over from the C accelerator, which has read unexpected bytes or found that the
+        broker has disconnected.
+        """
         end = self._connection
         self._catch_up()
         if self._done.done():
-            return  # it has failed meanwhile
+            return  # the handshake has failed in the meantime
         if unsent:
             end.write(unsent)
         if size > 0:
@@ -408,7 +420,9 @@ class BrokerHandshake:
         self._deadline.set(self._timeouts.tune, _AT_TUNE, self._on_timeout)
 
     def _tune_ok_open(self, allowed: Tune) -> bytes:
-        """The client's TuneOk and Open, with lower limits if the broker needs them."""
+        """Return the client's TuneOk and Open frames, with lower limits if the broker needs
+        them.
+        """
         client, self._allowed = self._client, allowed
         self._sent = fit(client.agreed, client.offered, allowed)
         channels = self._sent.channel_max
@@ -443,7 +457,8 @@ class BrokerHandshake:
         self._connection.write(methods.CLOSE_OK)
         reply, text = read_close(close.payload)
         if reply in _OTHERS_MAY_ACCEPT:
-            # 541 may concern only this virtual host; a broker that stops sends 320.
+            # A broker that is stopping sends 320, which counts against its health. 541 may concern
+            # only this virtual host, so it doesn't count.
             kind = ConnectionLost if reply == methods.CONNECTION_FORCED else LoginFailed
             self._fail(kind(f"{self._where()} closed with {reply} {text}"))
         else:

@@ -47,7 +47,7 @@ _TOO_MANY_HANDSHAKES: Final = (
 )
 
 
-# In Python 3.11 an enum member lookup costs as much as a function call.
+# These aliases are for speed: in Python 3.11 an enum lookup costs as much as a function call.
 _AS_BROKER: Final = AmqpRole.BROKER
 _AT_HEADER: Final = HandshakeState.HEADER
 _AT_START_OK: Final = HandshakeState.START_OK
@@ -65,7 +65,7 @@ refuses clients that send more than `PROXY_SMALL_HANDSHAKE`."""
 
 
 class HandshakeBytes:
-    """Bytes received from all clients of a worker whose sessions are not open yet."""
+    """The total bytes that a worker has received from clients whose sessions are not open yet."""
 
     total = 0
 
@@ -126,7 +126,7 @@ class ClientHandshake:
         self.bytes_received = self.reads = self.frames = 0
         self.bytes_sent = self.methods_sent = 0
         self._counted = 0
-        """This client's share of `HandshakeBytes`."""
+        """The bytes that this client has added to `HandshakeBytes.total`."""
         self._connection = connection
         self._listener = listener
         self._contexts = contexts
@@ -161,7 +161,7 @@ class ClientHandshake:
         return self._handshake.state is not _AT_HEADER
 
     def rest(self) -> bytes:
-        """The bytes that the client sent after its Open."""
+        """Return the bytes that the client sent after its Open, and stop counting its handshake."""
         self._uncount()
         return self._handshake.rest()
 
@@ -232,14 +232,16 @@ class ClientHandshake:
         self._answers = compiled.answers(
             connection.fd, BUFFER, limits.AMQP_FIRST_FRAME, properties.steps, self._on_other
         )
-        # No step can time out earlier than this.
+        # The accelerator doesn't update the deadline after each step. So set the shortest timeout,
+        # and let `catch_up` work out the real deadline if that one passes.
         soonest = min(timeouts.header, timeouts.start_ok, timeouts.tune_ok)
         self._deadline.set(soonest, _AT_HEADER, self._on_soonest)
         connection.on_readable(self._answers)
 
     def _on_other(self, at: int, size: int, unsent: bytes) -> None:
-        """The accelerator has read something other than the expected step, or the client has
-        disconnected."""
+        """Take over from the C accelerator, which has read unexpected bytes or found that the
+        client has disconnected.
+        """
         self.catch_up()
         if size <= 0:
             self._leave()
@@ -306,7 +308,8 @@ class ClientHandshake:
             if HandshakeBytes.are_too_many():
                 self._on_end(AmqpFault(methods.RESOURCE_ERROR, _TOO_MANY_HANDSHAKES))
             elif len(handshake.held) > PROXY_HANDSHAKE_BYTES:
-                # `Pump.start` resumes reading after the broker's OpenOk.
+                # The client has sent too much ahead of its broker's OpenOk. Stop reading until
+                # `Pump.start` resumes it.
                 self._connection.pause_reading(WAITING)
 
     def _uncount(self) -> None:
@@ -360,11 +363,12 @@ class ClientHandshake:
 
 
 def _common_name(sock: socket.socket) -> str | None:
-    """The common name in the client's verified certificate."""
+    """Return the common name in the client's verified certificate, or None if there is none."""
     der = sock.getpeercert(True) if isinstance(sock, ssl.SSLSocket) else None
     if not der:
         return None
-    # Imported here, since it takes 9 MB in each worker, and only clients with certificates need it.
+    # Imported here, because cryptography takes 9 MB in each worker, and is needed only for clients
+    # with certificates.
     from cryptography import x509
     from cryptography.x509.oid import NameOID
 

@@ -27,7 +27,7 @@ from ciphermq.proxy.session.tls import TlsContexts
 
 
 class BrokerAddress(NamedTuple):
-    """One address to try."""
+    """One resolved address of a broker."""
 
     family: int
     sockaddr: tuple[Any, ...]
@@ -39,7 +39,7 @@ async def connect(
     contexts: TlsContexts,
     timeouts: ProxyTimeouts,
 ) -> Endpoint:
-    """A connection to `backend` that is ready for AMQP.
+    """Connect to `backend`, and return a connection that is ready for the AMQP handshake.
 
     `source` gives the client's address, for a backend that expects a PROXY header; None sends the
     proxy's own address. Raises `TransportError`, `ConfigError` or `OSError`: all count as failures
@@ -48,7 +48,8 @@ async def connect(
     end = await _open_tcp(backend, timeouts)
     try:
         if backend.proxy_protocol:
-            # RabbitMQ ends a connection whose header is UNKNOWN or LOCAL.
+            # If there is no client, put the proxy's own address in the header. RabbitMQ ends a
+            # connection whose header says UNKNOWN or LOCAL.
             own = ClientAddress(*end.local_address, *end.peer_address)
             end.write(proxy_header.write(backend.proxy_protocol, source() if source else own))
         if backend.tls:
@@ -110,7 +111,7 @@ async def _look_up(host: str, backend: Backend, deadline: float) -> Sequence[Bro
 
 
 async def _connect_to(address: BrokerAddress, stall: float, deadline: float) -> Endpoint:
-    # `socket.socket` is a Python wrapper around this type, and only adds overhead to each call.
+    # Use the C type directly. Its wrapper `socket.socket` would add overhead to each call.
     sock: socket.socket = socket.SocketType(  # type: ignore[assignment]
         address.family, socket.SOCK_STREAM
     )
@@ -127,7 +128,8 @@ async def _connect_to(address: BrokerAddress, stall: float, deadline: float) -> 
             raise OSError(code, os.strerror(code))
         end.local_address, end.peer_address = sock.getsockname()[:2], address.sockaddr[:2]
     except BaseException:
-        # Close without a reset: the other side may have accepted it, and would log an error.
+        # Close without a TCP reset. The broker may have accepted the connection already, and would
+        # log a reset as an error.
         end.close()
         raise
     return end

@@ -31,12 +31,12 @@ class Timer:
         Timer.latest = self
         self.loop = loop
         self.waiting: set[Deadline] = set()
-        """Deadlines that may be set."""
+        """The deadlines to check when the timer fires. Some of them may have been cleared."""
         self.fires = _NEVER
         self._handle: asyncio.TimerHandle | None = None
 
     def fire_by(self, at: float) -> None:
-        """Fire at this time or before."""
+        """Schedule the timer to fire no later than `at`."""
         if self._handle is not None:
             self._handle.cancel()
         self.fires = min(at, self.loop.time() + _TICK)

@@ -57,7 +57,7 @@ _NOW: Final = struct.pack("ii", 1, 0)
 
 
 _NOTHING: Final = bytearray()
-"""The empty write buffer that connections share. Never append to it."""
+"""An empty write buffer that all connections without unsent bytes share. Never append to it."""
 
 
 class UnsentBytes:
@@ -70,8 +70,8 @@ def prepare(sock: socket.socket, stall: float) -> None:
     """Disable Nagle's delay, and enable keepalives for silent peers (`ProxyTimeouts.stall`).
     `watch_peer` handles peers that leave data unacknowledged.
 
-    Connections inherit this from a listening socket, so accepting a client needs no extra system
-    calls.
+    Accepted connections inherit these options from their listening socket, so accepting a client
+    needs no extra system calls.
     """
     tcp, (seconds, interval) = socket.IPPROTO_TCP, _keepalive(stall)
     sock.setblocking(False)
@@ -96,7 +96,10 @@ PROXY_UNSENT_TOTAL: Final = 64 * MIB
 
 
 class Endpoint:
-    """A connection. Callbacks come from the event loop, never from within a call of a method."""
+    """A non-blocking connection to a client or a broker.
+
+    Callbacks are always called by the event loop, never from within a method of this class.
+    """
 
     __slots__ = (
         "_loop",
@@ -117,7 +120,7 @@ class Endpoint:
     )
 
     def __init__(self, sock: socket.socket, loop: asyncio.AbstractEventLoop) -> None:
-        """`sock` does not block. Reading begins with `on_readable`."""
+        """Wrap the non-blocking socket `sock`. Nothing is read until `on_readable` is called."""
         self.sock = sock
         self.fd = sock.fileno()
         self.tls = False
@@ -157,7 +160,7 @@ class Endpoint:
         self._paused |= reason
 
     def resume_reading(self, reason: int) -> None:
-        """Remove this reason; read again if none is left."""
+        """Clear one reason for pausing, and resume reading if no other reason is left."""
         if self._paused & reason:
             self._paused &= ~reason
             self._add_reader()
@@ -175,13 +178,14 @@ class Endpoint:
             self._loop.call_soon(self._on_ready)
 
     def _on_ready(self) -> None:
-        """There is something to `receive`, though the socket itself may not be readable."""
+        """Call the read callback for bytes that OpenSSL may hold, unless reading is paused."""
         if not self._paused and not self.closed:
             self._on_readable()
 
     def receive(self, most: int = _WHOLE) -> int | None:
-        """Read into `BUFFER`. Return the number of bytes, 0 at the end, None if nothing is
-        there."""
+        """Read into `BUFFER`, and return the number of bytes. Return 0 at the end of the stream or
+        after an error, and None if no data is available yet.
+        """
         try:
             if most == _WHOLE and UnsentBytes.total < PROXY_UNSENT_TOTAL and not self.tls:
                 return self.sock.recv_into(BUFFER)
@@ -202,7 +206,7 @@ class Endpoint:
         at, size = self.sock.recv_into(view), len(view)
         if not at:
             return 0
-        with contextlib.suppress(OSError):  # the next call raises it again
+        with contextlib.suppress(OSError):  # the next call will meet the error again
             while at < size and (got := self.sock.recv_into(view[at:])):
                 at += got
         if at == size or self.sock.pending():  # type: ignore[attr-defined]
@@ -219,8 +223,9 @@ class Endpoint:
     def write(self, data: bytes | bytearray | memoryview) -> bool:
         """Send `data`; return whether all was sent. Keep the rest and send it as soon as possible.
 
-        If the peer is gone, return False while nothing reads this connection (its virtual host is
-        paused, for example), so that the caller stops sending. Otherwise the reader sees the end.
+        If the peer is gone and reading is paused (because the virtual host is paused, for example),
+        return False so that the caller stops sending. If reading is not paused, return True: the
+        reader will see the end of the stream.
         """
         if self.closed:
             return True
@@ -283,7 +288,8 @@ class Endpoint:
     async def start_tls(self, context: ssl.SSLContext, *, server_name: str | None = None) -> None:
         """Start TLS, as a client if there is a `server_name`. Raises `TlsFailed`.
 
-        An IP address as a name is not sent (RFC 6066 section 3), but it is checked.
+        If `server_name` is an IP address, it is not sent as SNI (RFC 6066 section 3). The
+        certificate is still checked against it.
         """
         try:
             self.sock = sock = context.wrap_socket(
@@ -302,7 +308,8 @@ class Endpoint:
                 except ssl.SSLWantWriteError:
                     await self._ready(self._poller.add_writer, self._poller.remove_writer)
         except ssl.SSLError as error:
-            if self.sock.fileno() < 0:  # it was reset before, and Python has closed it
+            # The peer had reset the connection, so Python has closed the socket.
+            if self.sock.fileno() < 0:
                 raise ConnectionLost("the connection ended before its TLS handshake") from error
             why = f" ({error.verify_message})" if hasattr(error, "verify_message") else ""
             raise TlsFailed(f"TLS failed: {error.reason or error}{why}") from error
@@ -360,7 +367,7 @@ class Endpoint:
             socket.socket.shutdown(self.sock, socket.SHUT_RDWR)
 
     def close(self, *, at_once: bool = False) -> None:
-        """Close the connection. `at_once`: reset it, and send nothing more."""
+        """Close the connection. With `at_once`, reset it and send nothing more."""
         if self.closed:
             return
         self.closed = True
@@ -396,7 +403,8 @@ def discard(end: Endpoint, on_done: Callable[[], None]) -> None:
             on_done()
         tail = tail[-len(CLOSE_OK) :]
 
-    end.resume_reading(STALLED | PACED)  # data is dropped, so neither reason holds any more
+    # The data is dropped, so backpressure and the rate limit no longer apply.
+    end.resume_reading(STALLED | PACED)
     end.on_readable(readable)
 
 

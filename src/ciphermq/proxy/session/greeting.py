@@ -1,4 +1,4 @@
-"""The values that the proxy sends to clients in Start and Tune. They suit all their brokers.
+"""Chooses the values in the proxy's Start and Tune so that they suit every broker behind it.
 
 The client names its virtual host only after both methods, so its broker is unknown until then. But
 clients rely on these values: Celery chooses its kind of prefetching by `product` and `version`,
@@ -48,7 +48,7 @@ class Product(NamedTuple):
 
     @property
     def age(self) -> tuple[int, ...]:
-        """The version as numbers: the lower, the older."""
+        """The version as a tuple of numbers, for comparing. An older version sorts first."""
         return tuple(int(part) for part in re.findall(r"[0-9]{1,9}", self.version)[:4])
 
 
@@ -56,7 +56,7 @@ class ServerProperties(NamedTuple):
     """The Start and Tune that clients are sent."""
 
     product: Product | None
-    """None while no backend's Start is known."""
+    """The product and version that clients are told, or None while no backend's Start is known."""
     start: bytes
     """The Start frame for clients without a certificate."""
     tune: Tune
@@ -91,8 +91,10 @@ class Greeting:
         self._products: dict[str, Product] = {}
         self.properties: ServerProperties | None = None
         self._reachable: Sequence[Backend] | None = None
-        """This and `properties` are computed lazily, when a client connects, because a
-        configuration may add thousands of virtual hosts at once."""
+        """The backends that virtual hosts are mapped to. This list and `properties` are computed
+        only when a client connects, because a configuration may add thousands of virtual hosts at
+        once.
+        """
         self._asking: asyncio.Task[None] | None = None
         self._probes: set[asyncio.Task[None]] = set()
         self._asked = 0
@@ -112,7 +114,7 @@ class Greeting:
     # --- what backends send ---------------------------------------------------------------------
 
     def started(self, name: str, payload: bytes) -> None:
-        """A backend has sent a Start that differs from its last one."""
+        """Remember the Start that a backend has sent, and the product and version in it."""
         self.starts[name] = payload
         self._frame(name)
         try:
@@ -128,7 +130,7 @@ class Greeting:
             self.properties = None
 
     def tuned(self, name: str, tune: Tune) -> None:
-        """A backend has sent a Tune that differs from its last one."""
+        """Remember the limits in a backend's Tune, which differ from its previous limits."""
         self.tunes[name] = tune
         self.properties = None
         self._frame(name)
@@ -159,7 +161,7 @@ class Greeting:
         return self.properties
 
     def _mapped_backends(self) -> Sequence[Backend]:
-        """The backends that virtual hosts are mapped to, each once."""
+        """Return the backends that virtual hosts are mapped to, except drained ones."""
         if self._reachable is not None:
             return self._reachable
         configuration = self._configuration
@@ -176,7 +178,8 @@ class Greeting:
     # --- what clients get -----------------------------------------------------------------------
 
     def mechanisms(self, certificate_name: str | None) -> Sequence[str]:
-        """The SASL mechanisms for a client with this verified certificate name, or with none.
+        """Return the SASL mechanisms to offer. `certificate_name` is the name in the client's
+        verified certificate, or None if it has no certificate.
 
         EXTERNAL is offered only where it can succeed: py-amqp, and so Celery, chooses it whenever
         it is offered, and then never sends its password.
@@ -208,8 +211,9 @@ class Greeting:
     # --- probing backends ------------------------------------------------------------------------
 
     def probe(self, ask: Ask) -> asyncio.Task[None] | None:
-        """The task that asks backends for their Start while none is known; None if there is nothing
-        to wait for."""
+        """Ask the backends for their Start if none is known yet. Return the task to wait for, or
+        None if the client need not wait.
+        """
         if self._compute().product is not None:
             return None
         loop = asyncio.get_running_loop()
@@ -227,8 +231,10 @@ class Greeting:
         return self._asking
 
     async def _ask(self, backends: Sequence[Backend], ask: Ask) -> None:
-        """Return when one backend has answered, all have failed, or `PROXY_START_WAIT` has passed.
-        Later answers still count, since each may have the lowest version."""
+        """Ask these backends for their Start, and return when one has answered, all have failed, or
+        `PROXY_START_WAIT` has passed. The other probes continue, because any of them may report the
+        lowest version.
+        """
 
         async def one(backend: Backend) -> None:
             try:
@@ -251,7 +257,8 @@ class Greeting:
 
     def _answered(self, task: asyncio.Task[None]) -> None:
         self._asking = None
-        # While all backends are down, only some clients have to wait for them.
+        # Pause before the next probe, so that not every client has to wait while all backends are
+        # down.
         self._not_before = task.get_loop().time() + PROXY_START_PAUSE
 
 
@@ -263,7 +270,7 @@ def _same(before: Backend | None, now: Backend | None) -> bool:
 
 
 async def read_start(backend: Backend, contexts: TlsContexts, timeouts: ProxyTimeouts) -> bytes:
-    """The payload of a backend's Start, from a connection that is closed after it.
+    """Connect to a backend, read its Start, disconnect, and return the Start's payload.
 
     Raises what `connect` raises, `ConnectionLost` and `AmqpFault`.
     """

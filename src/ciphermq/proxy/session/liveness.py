@@ -32,9 +32,12 @@ _AT_ONCE: Final = 256
 def is_unresponsive(sock: socket.socket) -> bool:
     """Whether the other machine has not answered the last segment that needs an answer."""
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SIZE)
-    if info[_PROBES] > 1:  # Linux answers only two a second, and one may get lost
+    # A single unanswered probe proves nothing: Linux answers only two a second, and one may get
+    # lost.
+    if info[_PROBES] > 1:
         return True
-    # A machine with a full buffer acknowledges data that it drops, and the data is sent again.
+    # A live machine with a full buffer also causes retransmissions: it drops the data, but still
+    # sends an acknowledgement. So check that nothing was heard since the last send.
     sent, heard = (int.from_bytes(info[at], sys.byteorder) for at in (_LAST_SENT, _LAST_HEARD))
     return bool(info[_RETRANSMITS]) and heard > sent
 

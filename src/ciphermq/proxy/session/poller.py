@@ -18,9 +18,9 @@ PROXY_EVENTS_AT_ONCE: Final = 64
 class Poller:
     """Calls back when sockets are ready, as an event loop does.
 
-    uvloop makes sixteen system calls to begin and end watching two sockets, which is much for a
-    connection that only opens and closes. So the loop watches one epoll instance, and that watches
-    all sockets of the worker. The kernel forgets a socket when it is closed.
+    uvloop makes sixteen system calls to begin and end watching two sockets, which is a lot for a
+    connection that only opens and closes. So the loop watches one epoll instance, which in turn
+    watches all sockets of the worker. The kernel forgets a socket when it is closed.
     """
 
     latest: ClassVar[Poller | None] = None
@@ -33,7 +33,7 @@ class Poller:
         self._readers: dict[int, Callable[[], None]] = {}
         self._writers: dict[int, Callable[[], None]] = {}
         self._closed: set[int] = set()
-        """Sockets that were closed while the current events are handled."""
+        """The sockets that were closed while the current batch of events was being handled."""
         loop.add_reader(self._epoll.fileno(), self._handle_events)
 
     def add_reader(self, fd: int, callback: Callable[[], None]) -> None:

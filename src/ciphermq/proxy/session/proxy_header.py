@@ -20,7 +20,9 @@ _FIXED_2: Final = 16
 """The fixed part of a version 2 header in bytes. Two addresses follow, and up to 64 KiB of other
 fields, such as the client's certificate, which are skipped."""
 _SIZES: Final = {0x11: (4, 12), 0x21: (16, 36)}
-"""By family and protocol: the bytes of one address and of the whole block (section 2.2)."""
+"""The size of one address and of the whole address block, by the header's byte for family and
+protocol (section 2.2).
+"""
 
 
 class ClientAddress(NamedTuple):
@@ -44,7 +46,7 @@ class HeaderReader:
         self._taken = 0
         self.done = False
         self.source: ClientAddress | None = None
-        """None if the header names no client (LOCAL, UNKNOWN)."""
+        """The client's address, or None if the header names no client (LOCAL or UNKNOWN)."""
 
     @property
     def most(self) -> int:
@@ -83,7 +85,7 @@ class HeaderReader:
 
 
 def write(version: int, source: ClientAddress) -> bytes:
-    """The client's header in this version."""
+    """Return a PROXY header of this version (1 or 2) with the client's address."""
     address, to = _address(source.address), _address(source.to_address)
     if address.version != to.version:  # an IPv4 client on an IPv6 socket, or the reverse
         address, to = _six(address), _six(to)
@@ -103,7 +105,7 @@ def write(version: int, source: ClientAddress) -> bytes:
 
 
 def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """The address without a link-local zone, which names an interface of this machine."""
+    """Parse an IP address, dropping any link-local zone, which is valid only on this machine."""
     return ipaddress.ip_address(text.partition("%")[0])
 
 
@@ -122,7 +124,9 @@ def _read_1(line: bytes) -> ClientAddress | None:
     try:
         _, family, address, to, port, to_port = words
         version = {b"TCP4": 4, b"TCP6": 6}[family]
-        if b"%" in line:  # a zone is arbitrary text, and valid only on the sender's machine
+        # Refuse an IPv6 zone ("%eth0"): it is arbitrary text, and valid only on the sender's
+        # machine.
+        if b"%" in line:
             raise ValueError(line)
         addresses = [ipaddress.ip_address(one.decode("ascii")) for one in (address, to)]
         if any(one.version != version for one in addresses):

@@ -58,7 +58,7 @@ class Phase(Enum):
     ENDED = "ended"
 
 
-# In Python 3.11 an enum member lookup costs as much as a function call.
+# These aliases are for speed: in Python 3.11 an enum lookup costs as much as a function call.
 _ADMISSION: Final = Phase.ADMISSION
 _BROKER: Final = Phase.BROKER
 _OPEN: Final = Phase.OPEN
@@ -99,14 +99,16 @@ class ProxySession:
         context: SessionContext,
         number: int,
     ) -> None:
-        """`sock` is the connection of a new client from `address`; `start` reads from it."""
+        """Create the session for a new client at `address`. `sock` is not read until `start`."""
         self.id = number
         self.vhost = ""
         self.backend: Backend | None = None
         self.phase = Phase.HANDSHAKE
         self.connection_name = ""
         self.counted: tuple[str, str] | None = None
-        """The virtual host and source under which the admitted session is counted."""
+        """The virtual host and client name under which the statistics count this session. None
+        until the session is admitted.
+        """
         self.certificate_name: str | None = None
         self.user = ""
         """The user that the broker accepted, if the client's SASL mechanism shows it."""
@@ -139,9 +141,9 @@ class ProxySession:
         self._heartbeat_timer: asyncio.TimerHandle | None = None
         self._how: Ending = "failed"
         self._paused = False
-        """The session itself is paused: neither side is read."""
+        """Whether the session itself is paused, so that neither connection is read."""
         self._paused_client = False
-        """The virtual host is paused: the client is not read."""
+        """Whether the virtual host is paused, so that the client is not read."""
 
     # --- state -----------------------------------------------------------------------------------
 
@@ -166,7 +168,7 @@ class ProxySession:
         return self.waits or self._paused_client or self._paused
 
     def counts(self) -> tuple[PumpCounts, PumpCounts]:
-        """The traffic from the client, and the traffic to it."""
+        """Return the counts of the traffic from the client and of the traffic to the client."""
         if self._tunnel is not None:
             return self._tunnel.counts()
         if (client := self._handshake) is None:
@@ -184,11 +186,13 @@ class ProxySession:
 
     @property
     def connections(self) -> tuple[Endpoint, ...]:
-        """Both connections once the session is open, before that none."""
+        """The connections to the client and the broker. Empty until the session is open."""
         return () if self._tunnel is None else (self._tunnel.client, self._tunnel.broker)
 
     def describe(self) -> dict[str, object]:
-        """The fields of ``CONN``, in order."""
+        """Return the session's fields for the ``CONN`` command, in the order in which it shows
+        them.
+        """
         received, sent = self.counts()
         closing = self._tunnel is not None and self._tunnel.closing
         return {
@@ -249,7 +253,9 @@ class ProxySession:
                 self._tunnel.pause_client()
 
     def set_rates(self, data_rate: int | None, data_rate_alarm: int | None) -> None:
-        """Replace `Admission.data_rate` and `data_rate_alarm`; None removes a rate."""
+        """Set the data rate limit and the alarm threshold, in bytes a second. None removes
+        either.
+        """
         if self._tunnel is not None:
             now, pump = self._loop.time(), self._tunnel.to_broker
             pump.set_rate_limit(TokenBucket(data_rate, now) if data_rate else None)
@@ -266,8 +272,11 @@ class ProxySession:
             self._refuse(reply, text, "graceful")
 
     def drain(self, text: str) -> None:
-        """Send the client Close 320, and wait for its answer until `cut_off`. A client that is busy
-        with a message reads the Close only afterwards, and its ack must still reach the broker."""
+        """Send the client Close 320, and wait for its answer until `cut_off` is called.
+
+        A client that is handling a message reads the Close only afterwards, and its ack must still
+        reach the broker.
+        """
         self._paused = self._paused_client = False
         if self._tunnel is not None:
             self._tunnel.close(methods.CONNECTION_FORCED, text, timed=False)
@@ -275,7 +284,9 @@ class ProxySession:
             self._refuse(methods.CONNECTION_FORCED, text, "graceful")
 
     def cut_off(self, timeout: str) -> None:
-        """End a closing session because the timeout of that name has passed."""
+        """End a session that has not finished closing in time. `timeout` names the expired
+        timeout.
+        """
         if self.phase is not _ENDED and not self._client.closed:
             _log.warning(
                 "client cut off",
@@ -325,7 +336,7 @@ class ProxySession:
         self._task = self._loop.create_task(self._open_or_refuse(client))
 
     def _on_client_end(self, error: CipherMQError | None) -> None:
-        """The client has ended its handshake or made it fail."""
+        """End or refuse the session because the client has stopped its handshake or broken it."""
         match error:
             case None:
                 self._end("graceful")
@@ -356,8 +367,8 @@ class ProxySession:
         """Do all steps from the client's Open to the first forwarded byte. Raises `Refusal`."""
         context = self._context
         request = client.request(*self.address)
-        # Read the sealing service now that the virtual host is known: any later change of the rules
-        # ends this session.
+        # Get the sealing service only now that the virtual host is known. If the rules of that
+        # virtual host change later, the worker ends this session.
         sealing = context.admission.sealing
         if sealing is not None:
             sealing.check(self.vhost, self._client, self._listener, client.certificate_name)
@@ -391,7 +402,8 @@ class ProxySession:
             return
         if sealing is not None and has_rules:
             broker = sealed = sealing.wrap(self.vhost, broker, client.agreed, answer)
-            # The broker's own OpenOk could hide further frames: see `sealing.broker_methods`.
+            # Send the client our own OpenOk. The broker's could hide further frames (see
+            # `sealing.broker_methods`).
             answer = replace(answer, open_ok=methods.OPEN_OK, rest=sealed.open(answer.rest))
         elif (latest := context.admission.sealing) is not None:
             latest.note_unsealed(self.vhost)
@@ -435,7 +447,7 @@ class ProxySession:
 
     @contextmanager
     def _held(self) -> Iterator[None]:
-        """While this context is active, the session waits because its virtual host is paused."""
+        """Mark the session as waiting for its paused virtual host, and use the timeout for that."""
         self.waits, self._paused_client = True, False
         self._deadline.set(self._context.timeouts.paused_hold, "the paused virtual host")
         try:
@@ -472,13 +484,15 @@ class ProxySession:
             self._end_stream()
 
     def _begin_end(self, how: Ending) -> None:
-        """Enter the closing phase, which one timeout covers."""
+        """Enter the closing phase, and set one timeout for the whole phase."""
         self._how, self.phase = how, Phase.CLOSING
         self._stop_heartbeat()
         self._deadline.set(self._context.timeouts.close_ok, "the end of the connection")
 
     def _end_stream(self) -> None:
-        """Half-close, and wait for the client to close: a reset could overtake what was written."""
+        """Half-close the connection, and wait for the client to close its side. Closing at once
+        could cause a TCP reset, which might overtake the bytes just written.
+        """
         self._client.send_eof()
         discard(self._client, self._on_client_done)
 
@@ -488,7 +502,8 @@ class ProxySession:
     def _on_timeout(self, what: str) -> None:
         if self._tunnel is not None or (self.phase is Phase.CLOSING and self._how == "graceful"):
             self.cut_off("close_ok")
-        elif self.phase is Phase.CLOSING:  # its refusal has been logged
+        # The session was refused, and that has been logged already.
+        elif self.phase is Phase.CLOSING:
             self._end(self._how)
         else:
             _log.warning("time-out", session=self.id, client=self.client, waited_for=what)

@@ -33,7 +33,8 @@ class TlsContexts:
         self._configuration = configuration
         self.former: TlsContexts | None = None
         if former is not None:
-            former = former.former or former  # no client has connected since
+            # If no client has connected since the last change, keep the contexts from before it.
+            former = former.former or former
             self.former = former if former.differs_only_in_certificate(configuration) else None
 
     def differs_only_in_certificate(self, other: Configuration) -> bool:
@@ -88,8 +89,9 @@ class TlsContexts:
 
 
 def check(configuration: Configuration) -> None:
-    """Raise `ConfigError` for certificates that would lock out all clients. A missing certificate
-    or key is no error."""
+    """Raise `ConfigError` if the configured certificates would lock out all TLS clients. It is no
+    error if the certificate or the key has not been set yet.
+    """
     settings = configuration.ingress
     both = settings.chain_file and settings.key_file
     if both and any(one.secure for one in configuration.listeners):
@@ -108,7 +110,8 @@ def _server(settings: TlsSettings, chain_file: str, key_file: str) -> ssl.SSLCon
         )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.options |= _OPTIONS
-    # A resumed session would skip the check of the client's certificate.
+    # Disable session tickets, because a resumed session skips the check of the client's
+    # certificate.
     context.num_tickets = 0
     context.options |= ssl.OP_NO_TICKET
     _load_certificate(context, chain_file, key_file)
@@ -155,7 +158,7 @@ def _load_certificate(context: ssl.SSLContext, chain_file: str, key_file: str) -
 
 
 def _mismatch(chain_file: str, key_file: str) -> str:
-    """The message for a chain whose first certificate doesn't belong to the key."""
+    """Return the error message for a chain whose first certificate doesn't belong to the key."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 

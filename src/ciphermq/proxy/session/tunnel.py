@@ -4,8 +4,8 @@ A `Pump` forwards one direction. Nearly all bytes need no other work from the pr
 `Pump._readable` does nothing else. If the C modules are compiled, a relay (`_relay.c`) forwards
 each direction instead, until one of them reads a partial frame or meets backpressure.
 
-The side that ends first decides how the session is counted. The other side gets a Close with a
-reason if its stream is between two frames, otherwise only the end of the stream.
+The side that ends first decides how the statistics count the session's end. The other side gets a
+Close with a reason if its stream is between two frames. Otherwise it only sees the stream end.
 """
 
 from __future__ import annotations
@@ -40,8 +40,10 @@ from ciphermq.proxy.stats.counts import Ending
 _log = get_logger("proxy.session")
 
 _ANY_SIZE: Final = 0xFFFF_FFFF
-"""No limit for the size of a content header from a broker. It can't be split, and RabbitMQ makes it
-longer each time a message is dead-lettered, whatever frame size was agreed; clients accept it."""
+"""The size limit for content headers from a broker, which is in effect no limit. A content header
+can't be split, and RabbitMQ lengthens it each time a message is dead-lettered, whatever frame size
+was agreed. Clients accept such headers.
+"""
 
 
 class PumpCounts(msgspec.Struct, frozen=True):
@@ -55,7 +57,7 @@ class PumpCounts(msgspec.Struct, frozen=True):
 
     @property
     def latency(self) -> int:
-        """The average delay of a read's bytes in milliseconds."""
+        """The average time that a read's bytes waited to be forwarded, in milliseconds."""
         return round(1000 * self.waited / self.reads) if self.reads else 0
 
 
@@ -125,7 +127,7 @@ class Tunnel:
         return (self._pumps or self._make_pumps())[1]
 
     def counts(self) -> tuple[PumpCounts, PumpCounts]:
-        """The traffic from the client, and the traffic to it."""
+        """Return the counts of the traffic from the client and of the traffic to the client."""
         if self._relays is not None:
             to_broker, to_client = self._relays
             return _add(self._received, to_broker), _add(self._sent, to_client)
@@ -145,7 +147,8 @@ class Tunnel:
         ):
             self._start_relays(compiled.relay)
             return
-        self.to_broker.bytes -= len(to_broker)  # they were counted when they came
+        # The handshake has counted these bytes, and the pump is about to count them again.
+        self.to_broker.bytes -= len(to_broker)
         self.to_client.start(to_client)
         if not self.closing:
             self.to_broker.start(to_broker)
@@ -153,7 +156,7 @@ class Tunnel:
     # --- relays -------------------------------------------------------------------------------
 
     def _start_relays(self, relay: MakeRelay) -> None:
-        """Send the client the broker's OpenOk, and have relays forward from then on."""
+        """Send the client the broker's OpenOk, and let the C relays forward everything after it."""
         sent, client, broker, first = self._sent, self.client, self.broker, methods.OPEN_OK
         self._sent = PumpCounts(sent.bytes + len(first), sent.frames + 1, sent.reads + 1)
         most, on_other = limits.PROXY_SMALL_BUFFER, self._on_other
@@ -217,13 +220,18 @@ class Tunnel:
         self.broker.resume_reading(PAUSED)
 
     def send_heartbeat(self) -> None:
-        """Send the broker a heartbeat in place of a client that is not read."""
+        """Send the broker a heartbeat on behalf of a paused client, whose own are not being
+        read.
+        """
         if self.to_broker.scanner.between and not self.closing:
             self.broker.write(methods.HEARTBEAT_FRAME)
 
     def close(self, reply: int, text: str, *, timed: bool = True) -> None:
-        """Close the client's connection, then the broker's, as `GracefulClose` describes. Unless
-        `timed`, the client's answer has no timeout, and the caller ends the session if need be."""
+        """Close the client's connection and then the broker's, as `GracefulClose` describes.
+
+        If `timed` is false, the client's answer has no timeout, and the caller must end the session
+        if no answer comes.
+        """
         if not self.closing:
             self._begin_end("graceful")
             if not timed:
@@ -252,7 +260,7 @@ class Tunnel:
         _log.warning("Data Rate Alarm", vhost=self._vhost, session=self._number, rate=rate)
 
     def on_close_method(self, pump: Pump) -> None:
-        """A direction's first Close or CloseOk was forwarded.
+        """Handle the first Close or CloseOk that `pump` has forwarded.
 
         There is no timeout for the answer to a client's Close: a broker that is out of memory reads
         the Close, and the messages before it, only when it has memory again.
@@ -264,7 +272,9 @@ class Tunnel:
             self.end()
 
     def on_eof(self, pump: Pump) -> None:
-        """The pump's source has ended its stream; all of it was forwarded or buffered."""
+        """Handle the end of the pump's source stream. All its bytes have been forwarded or
+        buffered.
+        """
         if self.closing:
             self._on_eof_while_closing(pump)
         elif self.to_broker.scanner.closing or self.to_client.scanner.closing:
@@ -285,7 +295,9 @@ class Tunnel:
             )
 
     def on_fault(self, pump: Pump, fault: AmqpFault) -> None:
-        """The pump's source sent an invalid frame; all frames before it were forwarded."""
+        """Handle an invalid frame from the pump's source. The frames before it have been
+        forwarded.
+        """
         peer = "client" if pump is self.to_broker else "broker"
         _log.warning(f"{peer} broke the protocol", session=self._number, reason=str(fault))
         if self.closing:
@@ -303,13 +315,13 @@ class Tunnel:
     # --- closing ------------------------------------------------------------------------------
 
     def _begin_end(self, how: Ending) -> None:
-        """Enter the closing phase, which one timeout covers."""
+        """Enter the closing phase, and set one timeout for the whole phase."""
         self.closing, self._how = True, how
         self.resume()
         self._deadline.set(self._close_seconds, "the end of the connection")
 
     def _flush_and_end(self, connection: Endpoint) -> None:
-        """End when all written bytes were sent, or at the timeout."""
+        """End the session once the connection has sent its buffered bytes, or at the timeout."""
         if connection.unsent:
             connection.on_drained(self.end)
         else:
@@ -333,7 +345,7 @@ class Tunnel:
         GracefulClose(self.to_broker, self._on_client_closed).start()
 
     def _on_client_closed(self, clean: bool) -> None:
-        """The client has answered the Close: close the broker's connection."""
+        """Close the broker's connection, now that the client has answered the Close or left."""
         self.client.close()
         if clean and not self.broker.closed:
             self._deadline.set(self._close_seconds, "the broker's CloseOk")
@@ -346,7 +358,8 @@ class Tunnel:
             self.end()
             return
         self.broker.close()
-        if not self.to_client.dropping:  # the Close still waits for the end of a frame
+        # The proxy's Close could not be sent yet, because a frame is incomplete.
+        if not self.to_client.dropping:
             self._flush_and_end(self.client)
 
 
@@ -376,9 +389,9 @@ class Pump:
         self.rate_limit: TokenBucket | None = None
         self.rate_alarm: RateAlarm | None = None
         self.dropping = False
-        """Received bytes are scanned, and not forwarded."""
+        """Whether received bytes are only scanned, and no longer forwarded."""
         self.broken = False
-        """The sink got only part of a frame, so no further frame can be sent to it."""
+        """Whether the sink got only part of a frame, so that no further frame can be sent to it."""
         self._tunnel = tunnel
         self._loop = loop
         self._close_seen = False
@@ -393,7 +406,7 @@ class Pump:
 
     @property
     def waited(self) -> float:
-        """Seconds in which the sink has not accepted what was received."""
+        """The total seconds for which the pump has waited for the sink to accept bytes."""
         if not self._stalled_since:
             return self._waited
         return self._waited + self._loop.time() - self._stalled_since
@@ -403,7 +416,7 @@ class Pump:
         return PumpCounts(self.bytes, self.scanner.frames, self.reads, self.waited)
 
     def start(self, first: bytes = b"") -> None:
-        """Begin with these bytes, which were read from the source before."""
+        """Start reading. `first` holds bytes that were already read from the source."""
         self.source.on_readable(self._readable)
         if first:
             self.bytes += len(first)
@@ -463,7 +476,8 @@ class Pump:
         if self.scanner.between:
             self.source.pause_reading(PAUSED)
         else:
-            # Until the frame's size is known, read one byte at a time, at most ten.
+            # Read no further than the end of the current frame. Until the frame's size is known,
+            # that means one byte at a time, for at most ten bytes.
             self._read_size = self.scanner.missing or 1
 
     def finish(self, last: bytes, on_finished: Callable[[], None]) -> None:
@@ -487,7 +501,7 @@ class Pump:
         if not size:
             if size is not None:
                 self._tunnel.on_eof(self)
-                self.source.pause_reading(WAITING)  # if it isn't closed by now
+                self.source.pause_reading(WAITING)  # `on_eof` may have left the connection open
             return
         self.reads += 1
         self.bytes += size
@@ -566,7 +580,7 @@ class GracefulClose:
                                      │ ──────── Close ─────────► │      it has received all frames
                                      │ ◄─────── CloseOk ──────── │
 
-    So everything arrives that the client published before it read the Close.
+    So the broker receives everything that the client published before it read the Close.
     """
 
     def __init__(self, pump: Pump, on_closed: Callable[[bool], None]) -> None:

@@ -29,8 +29,8 @@ def open_sockets(
 ) -> list[socket.socket]:
     """Open `count` listening sockets for every address of `listener`.
 
-    `own`: our sockets at the same port. Raises `ListenFailed` if another program uses the port, or
-    this machine lacks the address.
+    `own` holds the sockets that the proxy already has on the same port. Raises `ListenFailed` if
+    another program uses the port, or this machine doesn't have the address.
     """
     opened: list[socket.socket] = []
     try:
@@ -53,7 +53,7 @@ def open_sockets(
 
 
 def _listening(port: int) -> set[int]:
-    """The inodes of all sockets that listen at a port, of any process."""
+    """Return the inodes of the sockets of all processes that listen on this port."""
     found = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with contextlib.suppress(FileNotFoundError):  # a machine without IPv6
@@ -65,8 +65,9 @@ def _listening(port: int) -> set[int]:
 
 
 def _addresses(listener: Listener) -> list[tuple[socket.AddressFamily, Address]]:
-    """The addresses to listen on. IPv4 and IPv6 have separate sockets, so that a client's address
-    has only one form (not ``::ffff:192.0.2.1``)."""
+    """Return the addresses to listen on. IPv4 and IPv6 get separate sockets, so that an IPv4 client
+    never appears as ``::ffff:192.0.2.1``.
+    """
     if listener.address:
         found = socket.getaddrinfo(
             listener.address,
@@ -142,8 +143,8 @@ class ListeningSockets:
     def prepare(self, wanted: Sequence[Listener]) -> dict[Listener, list[socket.socket]]:
         """Open the sockets that `wanted` still needs; nothing else changes until `settle`.
 
-        A listener that only changes its options (TLS, PROXY header) keeps its sockets. After
-        `ListenFailed` none of the new sockets is open.
+        A listener that only changes its options (TLS, PROXY header) keeps its sockets. If
+        `ListenFailed` is raised, all new sockets have been closed again.
         """
         by_key = {old.key: old for old in self._open if old not in wanted}
         prepared: dict[Listener, list[socket.socket]] = {}
@@ -177,14 +178,18 @@ class ListeningSockets:
         self._open.update(prepared)
 
     def adopt(self, listeners: Sequence[Listener], descriptors: Sequence[int]) -> None:
-        """Add sockets that another process has opened, with the listener of each."""
+        """Take ownership of sockets that another process has opened. `listeners` has one entry for
+        each descriptor.
+        """
         for listener, descriptor in zip(listeners, descriptors, strict=True):
             self._open.setdefault(listener, []).append(socket.socket(fileno=descriptor))
 
     def of(
         self, worker: int, listeners: Iterable[Listener] | None = None
     ) -> tuple[tuple[Listener, ...], list[int]]:
-        """One worker's sockets, for these listeners or for all."""
+        """Return one worker's sockets as two parallel sequences, of listeners and of descriptors.
+        If `listeners` is given, include only their sockets.
+        """
         wanted = self._open if listeners is None else listeners
         return _flat({one: shares(self._open[one], self._workers)[worker] for one in wanted})
 
@@ -192,7 +197,7 @@ class ListeningSockets:
         return _flat(self._open)
 
     def close(self) -> None:
-        """Close the sockets in this process; others keep their copies."""
+        """Close the sockets in this process. Other processes keep their copies open."""
         close_sockets(self._open)
         self._open.clear()
 

@@ -40,7 +40,7 @@ _LEVELS: Final = (logging.CRITICAL, logging.ERROR, logging.WARNING, logging.INFO
 _NAMES: Final = dict(zip(_LEVELS, (word.upper() for word in WORDS), strict=True))
 
 OFF: Final = -1
-"""Below every verbosity: no lines are made."""
+"""The verbosity that turns a log output off."""
 
 Take = Callable[[bytes, bytes], None]
 """Receives text for the log file and text for the console."""
@@ -138,7 +138,7 @@ def _joined(lines: list[str]) -> bytes:
 
 
 def _text(record: logging.LogRecord) -> str:
-    """A record without its time. Text that a client may have chosen is escaped."""
+    """Format a record as text, without its time. Escape any text that a client may have chosen."""
     message, fields = parts(record)
     level = _NAMES.get(record.levelno, record.levelname)
     where = ""
@@ -150,7 +150,7 @@ def _text(record: logging.LogRecord) -> str:
     for key, value in fields.items():
         if key not in ("vhost", "session"):
             text += f" {key}={printable(str(value))}"
-    # Indented, so that no line of a traceback can look like another event.
+    # Indent the traceback, so that none of its lines can be mistaken for another log event.
     for line in (record.exc_text or "").splitlines():
         text += f"\n  {printable(line)}"
     return text
@@ -227,7 +227,7 @@ PROXY_LOG_FILES: Final = 1024 * limits.MIB
 
 
 class _File:
-    """A directory's log files; the last one is written."""
+    """The rotating log files in one directory. Lines are appended to the newest file."""
 
     def __init__(self, directory: Path, program: str) -> None:
         self._directory, self._program = directory, program
@@ -263,7 +263,7 @@ class _File:
         # Another proxy with the same directory may have taken the number just now. Both can share a
         # file, since every write appends.
         self._out = path.open("ab", buffering=0)
-        # Set only after the file is open: until then each write has to try again.
+        # Set these only after the file is open. If opening fails, the next write must try again.
         self._path = path
         self._size = self._out.tell()
         self._until = (now // limits.DAY + 1) * limits.DAY

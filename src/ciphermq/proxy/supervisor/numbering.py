@@ -23,13 +23,14 @@ class SessionNumbers:
     @classmethod
     def begin(cls, first: int, step: int = 1) -> Self:
         """Make a new counter that starts at `first`."""
-        # Any regular file would do; this one is always readable.
+        # Only the file's offset is used, so any regular file would do. This module's own file is
+        # always readable.
         descriptor = os.open(__file__, os.O_RDONLY | os.O_CLOEXEC)
         os.lseek(descriptor, first, os.SEEK_SET)
         return cls(descriptor, step)
 
     def take(self) -> int:
-        """The next number, which no other process gets."""
+        """Return the next session number. No other process gets the same number."""
         return os.lseek(self.descriptor, self._step, os.SEEK_CUR) - self._step
 
     @property

@@ -35,7 +35,7 @@ def raise_open_files() -> int:
 
 
 def process_now() -> ProcessUsage:
-    """This process's use of CPU time, memory and descriptors."""
+    """Return this process's current use of CPU time, memory and descriptors."""
     times = os.times()
     with Path("/proc/self/statm").open("rb") as statm:
         pages = int(statm.read().split()[1])
@@ -51,8 +51,8 @@ def claim_control(path: Path) -> socket.socket:
     """Listen on a control socket at `path`. Only this process's user may open it, and its group
     where the umask allows that.
 
-    A dead process's socket is replaced. Raises `ListenFailed` if another proxy uses it, or
-    it can't be made.
+    A socket file that a dead process has left is replaced. Raises `ListenFailed` if another proxy
+    uses the socket, or if it can't be created.
     """
     try:
         _remove_dead(path)
@@ -78,7 +78,8 @@ async def serve(
     control: socket.socket | None,
 ) -> asyncio.Server:
     """Serve `control` with `handler`. The socket's file stays when this process ends."""
-    # From 3.13 on Python would remove the file, which a new process may be using.
+    # From version 3.13, Python removes the socket's file when the server closes. Prevent that,
+    # because a new process may have taken the socket over.
     leave: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
     return await asyncio.start_unix_server(
         handler,

@@ -82,8 +82,9 @@ class ProxyOptions:
 
 
 PROXY_HANDOVER_NUMBERS: Final = 100_000
-"""The new process begins its session numbers this far above those of the old one, which still
-accepts sessions meanwhile. So each number means one session."""
+"""How far above the old process's session numbers the new process begins its own. The old process
+still accepts sessions during the handover, and no number may be used twice.
+"""
 
 PROXY_HANDOVER_SPREAD: Final = 30.0
 """The time over which a replaced proxy closes the sessions that outlast `PROXY_HANDOVER_DRAIN`."""
@@ -109,7 +110,7 @@ class Supervisor(ControlledProxy):
         self._numbers = SessionNumbers.begin(1)
         self._changing = asyncio.Lock()
         self._handing_over = False
-        """Whether `_changing` is held for a new process that replaces this one."""
+        """Whether the lock `_changing` is being held for a handover to a new process."""
         self._started = asyncio.Event()
         self._ending = asyncio.Event()
         self._end_requested_at: float | None = None
@@ -180,7 +181,8 @@ class Supervisor(ControlledProxy):
             configuration = change.apply(configuration)
         try:
             tls.check(configuration)
-        except ConfigError as error:  # clients without TLS can still be served
+        # Start anyway, because clients without TLS can still be served.
+        except ConfigError as error:
             _log.error("clients can't have TLS", reason=str(error))
         return configuration
 
@@ -240,13 +242,14 @@ class Supervisor(ControlledProxy):
         if first is not None and now - first <= SAME_REQUEST:
             return
         if first is not None or (self._ending.is_set() and not self._replaced):
-            self._workers.kill()  # they would otherwise finish their drain
+            # Otherwise the workers would go on draining after this process has ended.
+            self._workers.kill()
             os.write(2, b"ciphermq-proxy: ended at once\n")
             os._exit(1)
         self._end_requested_at = now
         if self._replaced:
-            # A service manager signals all processes, so the replaced process stops its sessions
-            # too.
+            # A service manager that stops the proxy signals all of its processes. So a process that
+            # has been replaced must close its remaining sessions now, too.
             self._in_background(self._on_steering, self._stopping())
         self.exit()
 
@@ -290,7 +293,8 @@ class Supervisor(ControlledProxy):
                 "the proxy was replaced",
             )
         else:
-            # Without the extension, systemd would end a drain that is longer than TimeoutStopSec.
+            # Ask systemd for more time. Otherwise it would kill the proxy during a drain that lasts
+            # longer than TimeoutStopSec.
             longest = round((question.close_seconds + 2 * limits.PROXY_WORKER_KILL) * 1e6)
             notify(f"STOPPING=1\nSTATUS=Draining sessions\nEXTEND_TIMEOUT_USEC={longest}")
             self._sockets.close()
@@ -301,7 +305,8 @@ class Supervisor(ControlledProxy):
         if self._replaced:
             cut = _sum(await self._workers.ask_all(lambda _: question, max_wait=max_wait))
             if self._old_process is not None:
-                # The new process reaches the older process's sessions through this one.
+                # The process that this one replaced may still have sessions. The newest process can
+                # reach them only through this one, so stay until they have ended.
                 await self._old_process.ended()
         else:
             cut = _sum(await self._ask_all(question, max_wait))
@@ -358,8 +363,9 @@ class Supervisor(ControlledProxy):
             except ProxyError:
                 close_sockets(prepared)
                 raise
-        # Every worker is asked before anything is awaited. So a worker that is being restarted gets
-        # either the new configuration or the change.
+        # Set the configuration and send the change to the workers without an `await` in between. A
+        # worker that is restarting then gets either the new configuration or the change, never both
+        # or neither.
         self.configuration = now
         self._sockets.settle(now.listeners, prepared)
         fresh = tuple(prepared)
@@ -383,8 +389,9 @@ class Supervisor(ControlledProxy):
     async def _ask_all(
         self, question: messages.Steering, max_wait: float = limits.PROXY_ANSWER_TIMEOUT
     ) -> list[Any]:
-        """The answers of all processes with sessions: the workers, and the process that this one
-        replaces."""
+        """Ask every process that has sessions, and return the answers. These are the workers, and
+        the old process if this one has replaced it.
+        """
         asking = [self._workers.ask_all(lambda _: question, max_wait=max_wait)]
         if self._old_process is None:
             return await asking[0]
@@ -465,19 +472,20 @@ class Supervisor(ControlledProxy):
             self._changing.release()
 
     async def _on_taken(self) -> None:
-        """The new process is serving: stop accepting clients and commands, and exit after the last
-        session."""
+        """Stop accepting clients and commands, because the new process is serving now. This process
+        then exits after its last session.
+        """
         if not self._handing_over:
             raise ProxyError("Nothing was handed over yet.")
-        self._handing_over = False  # it can't be aborted any more
+        self._handing_over = False  # the handover can't be aborted any more
         self._replaced = True
         self._owns_control = False
         if self._control is not None:
             self._control.close()
         self._sockets.close()
         try:
-            # RESTART answers when `_ending` is set, and no client may reach this process after
-            # that.
+            # Stop the workers from accepting before `_ending` is set. RESTART answers as soon as it
+            # is set, and after that answer no client may reach this process.
             await self._workers.ask_all(lambda _: messages.StopAccepting(drain_backlog=False))
         finally:
             self._ending.set()
@@ -490,7 +498,8 @@ class Supervisor(ControlledProxy):
         """Apply a message from the new process to the sessions that are left here."""
         match message:
             case messages.Apply():
-                # Only sessions are left here, so sockets and the metrics page don't change.
+                # A replaced process has no listening sockets and no metrics page, so the change
+                # concerns only its sessions.
                 self.configuration = message.change.apply(self.configuration)
                 await self._ask_all(message)
             case messages.ListSessions():
@@ -570,5 +579,5 @@ class Supervisor(ControlledProxy):
 
 
 def _sum(answers: Sequence[int | None]) -> int:
-    """The sum of all counts; a worker that has died answers None."""
+    """Return the sum of the workers' counts, skipping the None of a worker that has died."""
     return sum(answer for answer in answers if answer)

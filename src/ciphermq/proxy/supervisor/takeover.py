@@ -9,8 +9,9 @@ there:
 2. The new process starts its workers, which accept from the same sockets as the old one's workers.
 3. It sends `Taken`. The old process stops accepting clients and commands, answers, and lets its
    sessions finish.
-4. Until they have ended, the new process forwards changes and commands for sessions to the old one
-   (`OldProcess`). So a virtual host is paused in both processes, and commands reach every session.
+4. Until the old sessions have ended, the new process forwards configuration changes and session
+   commands to the old process (`OldProcess`). So a virtual host is paused in both processes, and
+   commands reach every session.
 
 No socket is closed while a connection could be waiting in it, so no client and no command is
 refused.
@@ -60,12 +61,12 @@ _log = get_logger("proxy.handover")
 
 
 def handover_path(control: Path) -> Path:
-    """The socket on which the proxy with this control socket waits for a new process."""
+    """Return the path at which the proxy with this control socket waits for a new process."""
     return control.with_name(control.name + ".handover")
 
 
 class Handover:
-    """The old process's side: waits for a new process."""
+    """The old process's side of a handover. It waits for a new process to connect."""
 
     def __init__(
         self,
@@ -100,8 +101,9 @@ class Handover:
         self._loop.add_reader(self._socket.fileno(), self._accept)
 
     def close(self, *, unlink: bool) -> None:
-        """Stop waiting. `unlink`: remove the path, unless the new process has its own socket
-        there."""
+        """Stop waiting for a new process. With `unlink`, also remove the socket's file. Pass False
+        if the new process has its own socket at that path.
+        """
         if self._closed:
             return
         self._closed = True
@@ -119,7 +121,7 @@ class Handover:
         raw = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
         _, user, _ = _CREDENTIALS.unpack(raw)
         if user not in (0, os.geteuid()) or self._pipe is not None:
-            sock.close()  # another user's process, or a second one at the same time
+            sock.close()  # refuse another user's process, and a second process during a handover
             return
         self._pipe = MessagePipe(sock, ToPredecessor, self._handle, self._on_lost)
 
@@ -148,7 +150,7 @@ class Handover:
 
 
 class Takeover:
-    """The new process's side, from `begin` to `finish`."""
+    """The new process's side of a handover, from `begin` to `finish`."""
 
     def __init__(
         self, old_process: OldProcess, state: HandoverState, descriptors: list[int]
@@ -212,7 +214,9 @@ class OldProcess:
         self._pipe = MessagePipe(sock, ToPredecessor, _ignore, self._ended.set)
 
     async def hand_over(self, question: TakeOver | Taken) -> Any:
-        """Return the answer to a step of the handover. Raises `HandoverFailed` if there is none."""
+        """Send one step of the handover, and return the old process's answer. Raises
+        `HandoverFailed` if it refuses, ends or times out.
+        """
         try:
             async with asyncio.timeout(PROXY_HANDOVER_TIMEOUT):
                 return await self._pipe.ask(question)
@@ -233,8 +237,9 @@ class OldProcess:
         return self._answer(self._pipe.ask(question), max_wait)
 
     def apply(self, change: Change, before: Configuration, now: Configuration) -> Awaitable[Any]:
-        """Make a change, from `before` to `now`, for the old process's sessions. Raises as `ask`
-        does."""
+        """Apply a change to the old process's sessions. `before` and `now` are the configurations
+        before and after the change. Raises the same errors as `ask`.
+        """
         known = for_sessions(change)
         asked = None if known is None else self.ask(Apply(known))
         return self._reconnect(asked, before.sealing, now.sealing)
@@ -245,8 +250,9 @@ class OldProcess:
         before: SealingSettings | None,
         now: SealingSettings | None,
     ) -> None:
-        """Disconnect the sessions whose sealing rules have changed, including by settings that were
-        withheld from the old process."""
+        """Disconnect the old process's sessions whose sealing rules have changed. The old process
+        can't do all of that itself, because `for_sessions` withholds some settings from it.
+        """
         if asked is not None:
             await asked
         if now == before or now is None:

@@ -21,7 +21,7 @@ _log = get_logger("proxy.supervisor")
 _WORKER: Final = "ciphermq.proxy.worker"
 
 Beginning = Callable[[int], tuple[Begin, Sequence[int]]]
-"""Returns a worker's first message and its listening sockets, by its number from 0."""
+"""A function that takes a worker's index, and returns its first message and its descriptors."""
 OnMessage = Callable[[int, Any], Awaitable[Any]]
 OnDeath = Callable[[int], None]
 
@@ -75,7 +75,8 @@ class WorkerPool:
         descriptors: Callable[[int], Sequence[int]] = lambda _: (),
         max_wait: float | None = limits.PROXY_ANSWER_TIMEOUT,
     ) -> Awaitable[list[Any]]:
-        """Return every worker's answer, in order; None from those that are dead or die meanwhile.
+        """Ask every worker, and return the answers in the workers' order. The answer is None for a
+        worker that is dead or dies meanwhile.
 
         All requests are sent before this returns. Raises `ProxyError` if a worker refuses or times
         out.
@@ -175,7 +176,8 @@ class WorkerPool:
             return await self._on_message(member.number, message)
 
         channel = member.channel = MessagePipe(near, ToSupervisor, handle)
-        # Await nothing between these lines: later changes must reach the worker after this message.
+        # Don't await anything between building `Begin` and sending it. Every change that is not in
+        # its configuration must reach the worker after it.
         begin, descriptors = self._beginning(member.number)
         beginning = channel.ask(begin, descriptors)
         async with asyncio.timeout(PROXY_WORKER_START):
