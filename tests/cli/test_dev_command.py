@@ -213,11 +213,13 @@ def test_a_deployment_moves_with_its_identities(tmp_path: Path, with_option: boo
     )
     assert run(["identity", "add", "shop", "--no-passphrase", "--home", str(made.home)]) == 0
     wanted = free_port() if with_option else None
+    made.config.chmod(0o600)
     with socket.create_server(("127.0.0.1", former)):
         moved = LocalDeployment(made.home, wanted, MergedLog([]))
     port = load_server_settings(made.config).server.address.port
     assert port != former
     assert wanted in (None, port)
+    assert made.config.stat().st_mode & 0o777 == 0o600
     urls = [IdentitySettings.read(each).url for each in made.identity_directories()]
     assert urls == [moved.url, f"cmq://localhost:{port}"]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import socket
+import stat
 from contextlib import ExitStack, suppress
 
 from msgspec.structs import replace
@@ -49,4 +50,5 @@ def move(deployment: Deployment, former: Address, port: int) -> None:
             scheme, (host, _) = parse_address(settings.url)
             if scheme == SCHEME and is_this_machine(host):
                 replace(settings, url=f"{SCHEME}://{Address(host, port)}").write(directory)
-    disk.write_file(deployment.config, config.encode(), mode=disk.PUBLIC, replace=True)
+    mode = stat.S_IMODE(deployment.config.stat().st_mode)
+    disk.write_file(deployment.config, config.encode(), mode=mode, replace=True)
