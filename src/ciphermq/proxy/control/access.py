@@ -95,8 +95,9 @@ PROXY_PEM: Final = 4 * limits.MIB
 
 
 def _read(path: str) -> tuple[Path, bytes]:
-    """Return a file's absolute path, which survives a restart in another directory, and its
-    content."""
+    """Return a file's absolute path and its content. The configuration stores the absolute path, so
+    that it stays valid after a restart in another directory.
+    """
     whole = Path(path).absolute()
     try:
         if not stat.S_ISREG(whole.stat().st_mode):  # opening a pipe would block
@@ -111,7 +112,9 @@ def _read(path: str) -> tuple[Path, bytes]:
 
 
 async def _pem(path: str, member: changes.TlsFile) -> str:
-    """The file's absolute path, if it is valid for this setting; otherwise `ProxyError`."""
+    """Return the absolute path of a PEM file. Raises `ProxyError` if the file doesn't hold the key
+    or certificates that the setting `member` needs.
+    """
     whole, content = await asyncio.to_thread(_read, path)
     try:
         if member == "key_file":
@@ -140,8 +143,9 @@ async def set_tls_file(proxy: ControlledProxy, call: ParsedCommand) -> None:
     if member in ("key_file", "chain_file"):
         before: TlsSettings = getattr(proxy.configuration, side)
         after = replace(before, **{member: path})
-        # A matching pair is renewed one file at a time, and a file may be reloaded. So check only a
-        # change to a pair that doesn't match yet.
+        # Operators renew a working pair one file at a time, so the files briefly don't match. They
+        # also repeat the command to reload a file. So check the new pair only if it differs from
+        # the old pair, and the old pair was incomplete or mismatched.
         matters = bool(after.key_file and after.chain_file) and after != before
         if matters and await asyncio.to_thread(_is_mismatched, before):
             await asyncio.to_thread(tls.check_pair, after.chain_file, after.key_file)
@@ -149,7 +153,7 @@ async def set_tls_file(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 
 def _is_mismatched(settings: TlsSettings) -> bool:
-    """Whether a side's chain or key is missing, or they don't match."""
+    """Return whether the certificate chain or the key is missing, or they don't match."""
     if not (settings.key_file and settings.chain_file):
         return True
     try:

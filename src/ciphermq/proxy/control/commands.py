@@ -28,7 +28,7 @@ __all__ = [
 
 
 def help_text(rules: Iterable[ControlCommand] = ()) -> str:
-    """A line for each command: its usage and its help."""
+    """Return one line of usage and help for each of these commands, or for all commands."""
     shown = list(rules) or sorted(RULES, key=lambda one: one.usage.verb)
     return "".join(f"{one.usage.text} - {one.help}\n" for one in shown)
 
@@ -41,8 +41,11 @@ async def show_help(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply
 
 
 def understand(words: tuple[str, ...]) -> tuple[ControlCommand, ParsedCommand]:
-    """Find the command for these words. Otherwise raise `ProxyError` with the whole help, or with
-    the first unknown word and the help for the nearest commands."""
+    """Return the command that these words match, and its parsed arguments.
+
+    If none matches, raise `ProxyError`. Its message names the first unknown word, and gives the
+    help for the closest commands, or for all commands if none is close.
+    """
     check_line(words)
     best, nearest = 0, list[ControlCommand]()
     for one in RULES:
@@ -67,7 +70,7 @@ def understand(words: tuple[str, ...]) -> tuple[ControlCommand, ParsedCommand]:
 async def execute(
     proxy: ControlledProxy, words: tuple[str, ...], as_json: bool
 ) -> AsyncGenerator[str, None]:
-    """Run a command, and yield its answer in chunks; nothing if it has no answer.
+    """Run a command, and yield its answer in chunks. Some commands yield nothing.
 
     Raises `CipherMQError`, usually `ProxyError`, when it fails.
     """
@@ -83,7 +86,7 @@ async def execute(
 
 
 def failure(error: CipherMQError, as_json: bool) -> str:
-    """The answer for a command that failed."""
+    """Return the answer for a command that failed, as text or as JSON."""
     if as_json:
         return json.dumps({"error": error.code, "message": str(error)}, ensure_ascii=False) + "\n"
     return f"{error}\n"

@@ -7,9 +7,10 @@ r"""Splits a line from the control socket into flags and words.
     word   ::= any bytes but white space | DQUOTE *(any but DQUOTE and "\" | "\" any) DQUOTE
 
 Words are UTF-8, separated by white space. Quotes are for names with white space, which amqpprox
-can't express. An unterminated quote is an ordinary character. With ``--json`` the answer is JSON.
-With ``--status`` a NUL and a digit follow the answer, 0 for success and 3 for failure, which `ctl`
-uses. Without it only the answer is sent, as other clients of the socket expect.
+can't express. An unterminated quote is an ordinary character. With
+``--json`` the answer is JSON. With ``--status`` a NUL and a digit follow the answer, 0 for success
+and 3 for failure. `ctl` relies on that. Without the flag only the answer is sent, as other clients
+of the socket expect.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _ESCAPED: Final = re.compile(r"\\(.)", re.DOTALL)
 
 
 class CommandLine(NamedTuple):
-    """A client's command, and the form of the answer."""
+    """The words of a command, and the flags that choose the form of its answer."""
 
     words: tuple[str, ...]
     json: bool = False
@@ -33,8 +34,9 @@ class CommandLine(NamedTuple):
 
 
 def parse_line(line: bytes) -> CommandLine:
-    """Split a line, which has no line break. Never raises: bytes that aren't UTF-8 stay in the
-    words as lone surrogates, which `check_line` refuses."""
+    """Split one line into flags and words. This never raises: bytes that aren't UTF-8 stay in the
+    words as lone surrogates, which `check_line` refuses.
+    """
     words = []
     for quoted, plain in _WORD.findall(line.decode(errors="surrogateescape")):
         words.append(plain or _ESCAPED.sub(r"\1", quoted))
@@ -45,8 +47,9 @@ def parse_line(line: bytes) -> CommandLine:
 
 
 def check_line(words: tuple[str, ...]) -> None:
-    """Raise `ProxyError` for characters that no name may have: a listing would later send them to a
-    user's terminal."""
+    """Raise `ProxyError` if a word has unprintable characters. If they were stored in a name, a
+    listing would later send them to a user's terminal.
+    """
     for word in words:
         if not word.isprintable():
             shown = word.encode("unicode_escape", "surrogatepass").decode()

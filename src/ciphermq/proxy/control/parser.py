@@ -49,7 +49,8 @@ def _seconds(name: str, word: str) -> float:
 
 def _age(name: str, word: str) -> int:
     value = _quantity(name, word, parse_duration)
-    if value == int(value) <= limits.MAX_PROXY_LIMIT:  # half a second must not become 0, "no limit"
+    # Refuse fractions: half a second would become 0, which means "no limit".
+    if value == int(value) <= limits.MAX_PROXY_LIMIT:
         return int(value)
     raise ProxyError(f"{name} must be 0 to {limits.MAX_PROXY_LIMIT} whole seconds, not '{word}'.")
 
@@ -133,12 +134,13 @@ KINDS: Final[Mapping[str, tuple[Callable[[str, str], Any], str]]] = {
     "keys": (_word, "a folder, a web address, or a broker's URL"),
     "ciphers": (_word, "OpenSSL's names, joined by colons"),
 }
-"""The converter and the description for the reference, by an argument's name. All other arguments
-are names."""
+"""For each argument name, its converter and its description in the reference. An argument that is
+not listed here is treated as a name.
+"""
 
 
 class _Element(NamedTuple):
-    """A keyword with its alternatives, or an argument."""
+    """One element of a usage line: a keyword with its alternatives, or an argument."""
 
     keywords: tuple[str, ...]
     argument: str
@@ -174,7 +176,7 @@ class ParsedCommand:
         return self._values[name]
 
     def get(self, name: str) -> Any:
-        """An option's argument, or None."""
+        """Return an optional argument, or None if it was not given."""
         return self._values.get(name)
 
 
@@ -195,7 +197,9 @@ class CommandSyntax:
         return [element.argument for element in elements if element.argument]
 
     def match(self, words: Sequence[str]) -> tuple[ParsedCommand | None, int]:
-        """Parse these words: the command, or None, and how many words fitted."""
+        """Match the words against this usage line. Return the parsed command, or None if they don't
+        match, together with the number of words that did match.
+        """
         call, at = ParsedCommand(), 0
         for element in self._fixed:
             taken = 0
@@ -207,7 +211,8 @@ class CommandSyntax:
                 return None, at
             call.take(element, words[at : at + taken])
             at += taken
-        # Keywords first: a keyword is never taken for an argument in the same place.
+        # Try the options that begin with a keyword first, so that a keyword is never mistaken for
+        # an argument.
         left = sorted(self._options, key=lambda option: not option[0].keywords)
         while at < len(words):
             option = next((one for one in left if _fits(one, words[at:])), None)

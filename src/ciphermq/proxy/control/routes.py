@@ -21,7 +21,8 @@ starts together can arrive in any order."""
 
 
 async def _wait_until(proxy: ControlledProxy, ready: Callable[[Configuration], bool]) -> None:
-    """Wait until the configuration is `ready`, as long as other commands still change it.
+    """Wait until `ready` is true of the configuration. Give up when other commands have stopped
+    changing the configuration, or after a timeout.
 
     Set-up scripts of amqpprox start a program for each command, all at once, so the command that
     adds a farm may arrive before those that add its backends.

@@ -51,12 +51,14 @@ class ControlledProxy(Protocol):
         """
 
     async def sessions(self, part: str = "", most: int | None = None) -> list[Mapping[str, object]]:
-        """The `describe()` of the first `most` sessions with a name that contains `part`, by id:
-        the fields of ``CONN`` in order."""
+        """Return the ``CONN`` fields of the sessions that have a name containing `part`, ordered by
+        id. Each worker reports no more than `most` sessions.
+        """
 
     async def session(self, number: int, act: SessionAct, reply: int | None = None) -> bool:
-        """Apply `act` to one session; False when there is none with that number. `reply`: the code
-        of a graceful disconnect, if not this proxy's default."""
+        """Apply `act` to one session, and return whether a session has that number. `reply`
+        overrides the proxy's default reply code for a graceful disconnect.
+        """
 
     async def vhost(self, vhost: str, act: VhostAct) -> int:
         """Apply `act` to every session of a virtual host; return how many there were."""
@@ -65,7 +67,9 @@ class ControlledProxy(Protocol):
         """Yield a snapshot of the last second, once a second, until the iterator is closed."""
 
     async def health(self) -> Mapping[str, Mapping[str, object]]:
-        """Each backend's health by name, the worst that any worker knows."""
+        """Return each backend's health by name. If the workers disagree, the worst report
+        counts.
+        """
 
     async def sealed(self) -> Mapping[str, Mapping[str, Mapping[str, int]]]:
         """Return the counts of opened and refused messages, by virtual host and queue."""
@@ -77,7 +81,9 @@ class ControlledProxy(Protocol):
         """
 
     def exit(self) -> None:
-        """Stop: accept no sessions, send clients Close 320, wait for the drain time, end."""
+        """Begin to shut down: accept no more sessions, send the clients Close 320, and wait for
+        them up to the drain time.
+        """
 
 
 class CommandReply(NamedTuple):
@@ -116,15 +122,15 @@ _Stream = TypeVar("_Stream", bound=Stream)
 
 
 def _texts(function: object, said: str | None) -> tuple[str, str]:
-    """A command's line of help, and the rest of its function's docstring."""
+    """Return a command's line of help, and its longer text for the reference page."""
     text = inspect.getdoc(function) or ""
     first, _, rest = text.partition("\n\n")
     return (first.removesuffix("."), rest) if said is None else (said, text)
 
 
 def rule(usage: str, said: str | None = None) -> Callable[[_Do], _Do]:
-    """Make an async function of (proxy, call) a command. It returns an answer or None, and raises
-    `ProxyError` when the command fails.
+    """Return a decorator that registers an async function of (proxy, call) as a command. The
+    function returns an answer or None, and raises `ProxyError` if the command fails.
 
     The line of help is the first line of the function's docstring, or `said` for a function with
     several commands. With stacked decorators, the lowest adds its command first.
@@ -138,8 +144,9 @@ def rule(usage: str, said: str | None = None) -> Callable[[_Do], _Do]:
 
 
 def stream(usage: str) -> Callable[[_Stream], _Stream]:
-    """Make an async generator of (proxy, call, as_json) a command that answers until the client
-    disconnects."""
+    """Return a decorator that registers an async generator of (proxy, call, as_json) as a command.
+    The command streams its answer until the client disconnects.
+    """
 
     def add(do: _Stream) -> _Stream:
         RULES.append(ControlCommand(CommandSyntax(usage), *_texts(do, None), None, do))
@@ -174,10 +181,10 @@ async def address_of(host: str, max_wait: float = PROXY_RESOLVE_TIMEOUT) -> str:
 
 
 async def with_addresses(configuration: Configuration) -> Configuration:
-    """A configuration from a file, with the current addresses of its backends.
+    """Resolve the backends' host names, and return the configuration with their addresses.
 
-    A backend whose name has no address now gets none: it is looked up again when a session needs
-    it.
+    A backend whose name can't be resolved now gets no address. Its name is looked up again when a
+    session needs it.
     """
 
     async def look(backend: Backend) -> Backend:

@@ -124,8 +124,8 @@ def _session_line(session: Mapping[str, object]) -> str:
 def _field(value: object) -> str:
     if isinstance(value, bool):
         return "Y" if value else "N"
-    # Clients choose vhosts and names of connections: these must not look like further fields or
-    # lines, nor send control characters to a terminal.
+    # Clients choose the names of vhosts and connections. Escape them, so that a name can't pose as
+    # another field or line, or send control characters to a terminal.
     return "".join(
         character if character.isprintable() and character != " " else f"\\x{ord(character):02x}"
         for character in str(value)
@@ -263,7 +263,9 @@ _SAVING: Final = threading.Lock()
 
 
 def _save(proxy: ControlledProxy) -> None:
-    """Save one configuration at a time, so that the later of two commands determines the file."""
+    """Save the configuration under a lock, so that an earlier CONFIG SAVE can't overwrite the
+    result of a later one.
+    """
     with _SAVING:
         config.save(_file(proxy), proxy.configuration)
 

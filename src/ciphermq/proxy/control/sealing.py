@@ -59,8 +59,11 @@ async def set_strict(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @asynccontextmanager
 async def _failing_closed(proxy: ControlledProxy, vhost: str) -> AsyncIterator[None]:
-    """Fail closed if a virtual host's first rule is refused: block publishing there, because the
-    remaining commands of a pasted set-up script still run."""
+    """Block publishing in a virtual host if its first sealing rule is refused.
+
+    The remaining commands of a pasted set-up script still run after an error, so the virtual host
+    would otherwise carry unencrypted messages.
+    """
     sealing_checks.check_vhost(vhost, proxy.configuration.maps)
     try:
         yield
@@ -107,7 +110,7 @@ async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 
 def _check_receivers(receivers: tuple[str, ...]) -> None:
-    from ciphermq.protocol.envelope import check_header_size  # see `_check`
+    from ciphermq.protocol.envelope import check_header_size  # imported late: see `_check`
 
     if len(receivers) > limits.MAX_RECEIVERS:
         raise ProxyError(f"A rule has {limits.MAX_RECEIVERS} receivers at most: use a group.")
@@ -190,7 +193,9 @@ async def set_header(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 
 def _check_listed(proxy: ControlledProxy, name: str, listed: tuple[str, ...]) -> None:
-    """Report an unknown name, because a typo would leave the intended permission in force."""
+    """Report an attempt to delete a name that is not in `listed`: an error in strict mode,
+    otherwise a warning. After a typo, the permission that should have gone would still be in force.
+    """
     if name in listed:
         return
     if _settings(proxy).strict:
@@ -213,7 +218,7 @@ async def print_sealing(proxy: ControlledProxy, call: ParsedCommand) -> CommandR
 
 
 def _lines(settings: SealingSettings) -> Iterable[str]:
-    """The commands that make these settings."""
+    """Yield the SEAL commands that would produce these settings."""
     if settings.strict:
         yield "STRICT ON"
     if settings.identity:

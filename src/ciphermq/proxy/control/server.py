@@ -5,10 +5,10 @@ connect at once, and some hang. So a line has a maximum length and a timeout, an
 chunks, and a client that stops reading is disconnected. Commands of different clients run
 concurrently; the proxy puts their changes in order.
 
-Clients of amqpprox send one command and read until the connection ends. So the server closes it
-when nothing more has arrived by the time of the answer. A script may be sent as a whole: its lines
-run one after another, as in a shell, also after one that fails. ``socat`` disconnects early by
-default; use ``socat -t 60 - UNIX:control < script``.
+Clients of amqpprox send one command and read until the connection ends. So the server closes the
+connection after the answer, unless another line has arrived by then. A whole script may be sent at
+once: its lines run one after another, as in a shell, even after one fails.
+``socat`` disconnects early by default; use ``socat -t 60 - UNIX:control < script``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _CREDENTIALS = struct.Struct("3i")
 """The process, user and group of a Unix socket's peer."""
 
 DONE, FAILED = b"\x000", b"\x003"
-"""Sent after the answer to a client that asked for ``--status``."""
+"""The status that follows an answer, if the client asked for it with ``--status``."""
 
 
 class _Disconnected(Exception):
@@ -42,7 +42,7 @@ class _Disconnected(Exception):
 
 
 def _user(writer: asyncio.StreamWriter) -> str:
-    """The client's user, as the kernel reports it."""
+    """Return the user id of the control client, as the kernel reports it."""
     connection = writer.get_extra_info("socket")
     if connection is None:  # the client has disconnected
         return "unknown"
@@ -89,11 +89,13 @@ class ControlConnection:
     async def _script(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, status: bool
     ) -> None:
-        """Run the commands that follow the first one, if any have arrived. `status`: whether the
-        client asked for a status with the first."""
+        """Run the commands that follow the first one, if any have arrived. `status` says whether
+        the first command had ``--status``, which then applies to all of them.
+        """
         max_wait = 0.0
         while begun := await self._first_byte(reader, max_wait):
-            max_wait = PROXY_CONTROL_SCRIPT  # this is a script: its next line may be late
+            # The client is sending a script, so wait a little for each further line.
+            max_wait = PROXY_CONTROL_SCRIPT
             line = parse_line(begun) if begun == b"\n" else await self._line(reader, writer, begun)
             if line is None:
                 return
@@ -107,12 +109,14 @@ class ControlConnection:
     async def _line(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, begun: bytes = b""
     ) -> CommandLine | None:
-        """The rest of a line that starts with `begun`."""
+        """Read the rest of a line that starts with `begun`, and parse it. Return None at the end of
+        the stream, or if the line is too long.
+        """
         try:
             async with self._time_limit():
                 raw = begun + await reader.readuntil(b"\n")
         except asyncio.IncompleteReadError as error:
-            # `printf` without a line break: the end of the stream ends the line.
+            # The last line may lack a line break, as when it is sent with `printf`.
             raw = begun + error.partial
             if not raw:
                 return None
@@ -124,7 +128,8 @@ class ControlConnection:
     async def _refuse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer a line that is too long."""
         most = limits.PROXY_CONTROL_LINE
-        # The rest is read and dropped: a client that is still writing would not read our answer.
+        # Read and drop the rest of the line, because a client that is still writing would not read
+        # our answer.
         async with self._time_limit():
             begun = chunk = await reader.read(most)
             while chunk and b"\n" not in chunk:
@@ -157,8 +162,11 @@ class ControlConnection:
     def _record(
         self, words: tuple[str, ...], writer: asyncio.StreamWriter, *, shown: bool, reason: str
     ) -> None:
-        """Add the command to the audit trail. Commands that only show something, and reports of a
-        move, are counted for each client, since programs repeat them."""
+        """Add the command to the audit trail.
+
+        Programs repeat the commands that only show something or report a move's progress. So those
+        are counted for each client, instead of getting an entry each.
+        """
         audit, by = self._proxy.audit, _user(writer)
         command = " ".join(map(quote, words))
         if reason:

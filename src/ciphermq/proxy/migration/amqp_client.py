@@ -101,7 +101,7 @@ class AmqpClient(asyncio.Protocol):
 
     @property
     def name(self) -> str:
-        """RabbitMQ's name of the connection, unless addresses are translated on the way."""
+        """The connection's name in RabbitMQ, provided that no NAT lies in between."""
         if self._transport is None:
             return ""
         ours, theirs = (self._transport.get_extra_info(f"{each}name") for each in ("sock", "peer"))
@@ -198,8 +198,9 @@ class AmqpClient(asyncio.Protocol):
             async with asyncio.timeout(limits.MOVE_CONNECT_TIMEOUT):
                 if self.failure is None:
                     self.ignore()
-                    # RabbitMQ can lose an acknowledgement that it has not handled when it gets the
-                    # Close. The channel's answer shows that it has handled them all.
+                    # RabbitMQ can lose acknowledgements that it has not handled when the Close
+                    # arrives. So make a round trip on the channel first: the answer shows that it
+                    # has handled them all.
                     await self.call(spec.Basic.Qos(prefetch_count=1), spec.Basic.QosOk)
                     self._send(0, spec.Connection.Close(reply_code=200, reply_text="OK"))
                     await self._expect(spec.Connection.CloseOk)
@@ -227,7 +228,7 @@ class AmqpClient(asyncio.Protocol):
         self._send(_CHANNEL, method)
 
     async def messages(self, queue: str) -> tuple[int, int]:
-        """How many messages are ready in a queue, and how many consumers it has."""
+        """Return the number of ready messages in a queue, and the number of its consumers."""
         declared = await self.call(
             AmqpDeclareQueue(queue=queue, passive=True), spec.Queue.DeclareOk
         )
@@ -236,7 +237,7 @@ class AmqpClient(asyncio.Protocol):
     def publish(
         self, exchange: bytes, routing_key: bytes, message: MovedMessage, *, mandatory: bool = True
     ) -> None:
-        """Publish a message; the broker returns a mandatory one that no queue takes."""
+        """Publish a message. If it is `mandatory` and no queue takes it, the broker returns it."""
         method = b"".join(
             (
                 b"\x00\x3c\x00\x28\x00\x00",
@@ -292,7 +293,7 @@ class AmqpClient(asyncio.Protocol):
         self._write(pamqp.frame.marshal(method, channel))
 
     def _write(self, data: bytes) -> None:
-        # After a failed write, the transport is closing before it calls `connection_lost`.
+        # After a failed write, the transport is closing although `connection_lost` has not run yet.
         if self._transport is None or self.failure is not None or self._transport.is_closing():
             return
         self._transport.write(data)
@@ -305,7 +306,8 @@ class AmqpClient(asyncio.Protocol):
         try:
             answer: Any = await waiting
         finally:
-            # A cancelled caller may finish after the next request began.
+            # If this call was cancelled, the next request may already have begun. Leave its future
+            # in place.
             if self._answer is waiting:
                 self._answer = None
         found: Method = answer
@@ -391,19 +393,20 @@ class AmqpClient(asyncio.Protocol):
         (tag,) = _TAG.unpack_from(method, at)
         redelivered = bool(method[at + 8] & 1)
         self.on_message(MovedMessage(tag, exchange, routing_key, header, frames, redelivered))
-        if name == _GOT:  # without its routing key, which pamqp refuses unless it is UTF-8
+        # Pamqp refuses a routing key that isn't UTF-8, so build the GetOk without the key.
+        if name == _GOT:
             left = int.from_bytes(method[end : end + 4], "big")
             self._method(spec.Basic.GetOk(tag, redelivered, message_count=left))
 
     def _require(self, frame: bytes, size: int) -> None:
-        """Raise `AmqpFault` unless a frame has `size` bytes before its end byte."""
+        """Raise `AmqpFault` unless the frame has at least `size` bytes before its end byte."""
         if len(frame) <= size:
             raise AmqpFault(502, f"{self.address!r} sent a frame that is too short for its kind")
 
     def _unmarshal(self, frame: bytes) -> Any:
         try:
             return pamqp.frame.unmarshal(frame)[2]
-        except Exception as error:  # pamqp raises many kinds
+        except Exception as error:  # pamqp raises many kinds of exception
             name = "{}.{}".format(*_METHOD.unpack_from(frame, 7))
             raise AmqpFault(502, f"{self.address!r} sent a malformed method {name}") from error
 
@@ -431,7 +434,7 @@ class AmqpClient(asyncio.Protocol):
         return MoveError(f"{self.address!r} refused: {self.reply} {text}")
 
     def _fail(self, error: Exception) -> None:
-        """Close the connection; the first error is the reason."""
+        """Close the connection because of `error`. Only the first error is kept."""
         if self.failure is not None:
             return
         self.failure = error
@@ -442,8 +445,9 @@ class AmqpClient(asyncio.Protocol):
 
 
 def _reply_text(frame: bytes) -> str:
-    """The text of a Close or a Return. A broker may have cut it within a character, which pamqp
-    refuses."""
+    """Return the reply text of a Close or a Return. pamqp is not used, because it refuses a text
+    that the broker has cut in the middle of a character.
+    """
     return read_short(frame, 13)[0].decode(errors="replace")
 
 

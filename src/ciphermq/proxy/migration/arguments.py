@@ -40,7 +40,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def parser() -> argparse.ArgumentParser:
-    """The parser for the arguments after ``vhost move``."""
+    """Return the parser for the arguments after ``vhost move``."""
     made = _Parser(
         prog=PROGRAM,
         description="Move a virtual host to another farm: definitions and messages, while its "
@@ -112,7 +112,9 @@ def read(words: Sequence[str]) -> argparse.Namespace:
 
 
 def login(url: str, user: str | None, password_file: Path | None, variable: str) -> ManagementLogin:
-    """Split the URL and find its password. Raises UsageError for missing or forbidden parts."""
+    """Return the login for a management API's URL, with the password from a file or an environment
+    variable. Raises `UsageError` if a part is missing, or the URL has a password.
+    """
     parts = urlsplit(url)
     if parts.scheme not in {"http", "https"} or not parts.hostname:
         raise UsageError(f"{url}: a management API is http[s]://USER@HOST:PORT")
@@ -146,7 +148,7 @@ def _password(file: Path | None, variable: str, environment: Mapping[str, str]) 
 
 
 def address(text: str) -> tuple[str, int, bool]:
-    """Host, port, and whether with TLS. Raises UsageError."""
+    """Parse an AMQP address into host, port, and whether to use TLS. Raises `UsageError`."""
     parts = urlsplit(text if "://" in text else f"amqp://{text}")
     try:
         port = parts.port

@@ -2,16 +2,16 @@
 
 Messages are set aside in a virtual host of the move's own (`ASIDE`), with a queue for each queue
 that needs one. No client has access to it, and the moved vhost's policies and limits don't apply.
-While a move continues, messages set aside come before those still in their queue. When a move is
-undone, they come last: the messages still at the source are set aside, the target's messages go
-back into the queue, and then the set-aside messages follow.
+When a move is continued, the set-aside messages are moved before those still in their queue. When a
+move is undone, they come last: the messages still at the source are set aside, the target's
+messages go back into the queue, and then the set-aside messages follow.
 
-Messages that the target refuses for their size, or because their queue is full, are left in a
-second such virtual host (`LEFT`), and the others are moved.
+A second temporary virtual host (`LEFT`) holds the messages that the target refuses because they are
+too large or their queue is full. The other messages are moved regardless.
 
-A third one (`KEPT`) is for queues that expire while a move is interrupted. It holds what such a
-queue has received from the other side so far. These messages go back into their queue before
-anything else.
+A third (`KEPT`) is for queues that would expire while a move is interrupted. It holds the messages
+that such a queue has received from the other side so far. When the move resumes, these messages go
+back into their queue before any others.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ KEPT: Final = "ciphermq.kept."
 
 
 async def open_temporary(broker: MoveEnd, prefix: str, vhost: str, queue: str) -> AmqpClient:
-    """Connect to the move's temporary virtual host for `vhost`, declare the queue there, and select
-    confirms."""
+    """Connect to the move's temporary virtual host for `vhost`, creating it if necessary. Declare
+    the queue there, and enable publisher confirms.
+    """
     name = temporary_name(prefix, vhost)
     if await broker.api.ask("GET", "vhosts", name) is None:
         await broker.api.ask("PUT", "vhosts", name, body={})
@@ -53,7 +54,8 @@ async def open_temporary(broker: MoveEnd, prefix: str, vhost: str, queue: str) -
 
 
 async def keep(link: AmqpClient, queue: str, messages: Sequence[MovedMessage]) -> None:
-    """Publish these messages, wrapped, and close the connection when the broker has confirmed all.
+    """Publish the messages to `queue` in wrapped form (see `message`), wait until the broker has
+    confirmed them all, and close the connection.
 
     Raises MoveError, TransportError.
     """

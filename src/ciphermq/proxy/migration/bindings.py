@@ -18,21 +18,25 @@ from ciphermq.proxy.migration.methods import AmqpBindExchange, AmqpBindQueue
 from ciphermq.proxy.migration.scratch import scratch
 
 Types = dict[str, field_tables.Table]
-"""Typed arguments, by the text that the API reports for them."""
+"""The typed arguments of bindings, keyed by the JSON text that the API reports for them."""
 
 
 def canonical_arguments(binding: Json) -> str:
-    """A binding's arguments as a canonical text."""
+    """Return a binding's arguments as JSON with sorted keys."""
     return json.dumps(binding["arguments"], sort_keys=True)
 
 
 def odd(bindings: list[Json]) -> list[Json]:
-    """Bindings that the API can't reproduce exactly."""
+    """Return the bindings whose argument types would be lost if they were copied through the
+    API.
+    """
     return [each for each in bindings if not field_tables.is_plain(each.get("arguments") or {})]
 
 
 async def find_types(vhost: str, source: MoveEnd, target: MoveEnd, bindings: list[Json]) -> Types:
-    """The types of these bindings' arguments, as far as they can be found out."""
+    """Find out the AMQP types of these bindings' arguments. Arguments whose types can't be
+    determined are missing from the result.
+    """
     if not bindings:
         return {}
     listed: list[Json] = await source.api.ask("GET", "bindings", vhost)
@@ -67,12 +71,12 @@ async def find_types(vhost: str, source: MoveEnd, target: MoveEnd, bindings: lis
 
 
 def _digest(binding: Json) -> str:
-    """The hash at the end of the binding's properties key."""
+    """Return the hash of a binding's typed arguments, which ends its `properties_key`."""
     return str(binding["properties_key"]).rpartition("~")[2]
 
 
 async def bind(vhost: str, target: MoveEnd, bindings: list[Json], types: Types) -> None:
-    """Make these bindings with their arguments' types."""
+    """Create these bindings at the target over AMQP, with the argument types in `types`."""
     if not bindings:
         return
     link = await target.link(vhost)

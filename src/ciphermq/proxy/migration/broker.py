@@ -25,8 +25,9 @@ _NOT_FOUND = 404
 _POLL = 0.1
 _FEW_USERS = 50
 _CUT_TIMEOUT = 8.0
-"""Timeout for having the broker close a connection. Its list of connections may be 5 s old, and
-only listed ones can be closed."""
+"""Timeout for making the broker close a connection. The API can close only connections that it
+lists, and its list may be 5 s old.
+"""
 
 
 class MoveEnd:
@@ -66,7 +67,7 @@ class MoveEnd:
         return numbers >= [major, minor]
 
     async def definitions(self, vhost: str) -> Definitions | None:
-        """The vhost's definitions; None if there is no such vhost."""
+        """Return the vhost's definitions, or None if there is no such vhost."""
         if await self.api.ask("GET", "vhosts", vhost) is None:
             return None
         return Definitions.of(await self.api.ask("GET", "definitions", vhost))
@@ -90,7 +91,7 @@ class MoveEnd:
         raise TransportError(f"{self}: {'; '.join(errors)}")
 
     async def counts(self, vhost: str, queues: Sequence[str]) -> dict[str, int]:
-        """How many messages are ready in each of these queues; 0 for a missing queue."""
+        """Return the number of ready messages in each queue. A missing queue counts as empty."""
         found = {}
         link = await self.link(vhost)
         try:
@@ -109,11 +110,13 @@ class MoveEnd:
     async def direct_clients(self, vhost: str, proxied: Sequence[Collection[str]]) -> list[Json]:
         """Return the connections that bypass the proxy, except the move's own.
 
-        A proxy marks a client's properties, unless the login would get too long. So `proxied` also
-        lists, for each of the proxy's clients, the addresses by which the broker may know it. A
-        broker without statistics reports only a connection's name, which begins with the peer's
-        address. If no name matches, because addresses are translated on the way, the result is all
-        connections when there are more than `proxied`, and otherwise none.
+        The proxy adds a mark to each client's properties, unless that would make the login too
+        long. So `proxied` also lists, for each of the proxy's clients, the addresses by which the
+        broker may know it.
+
+        A broker without statistics reports only a connection's name, which begins with the peer's
+        address. Behind NAT, no name matches. Then only the numbers can be compared: return all
+        connections if the broker has more than the proxy, and otherwise none.
         """
         clients = (
             await self.clients(vhost) if self.api.stats_disabled else await self._unmarked(vhost)
@@ -125,7 +128,7 @@ class MoveEnd:
         return clients if len(clients) > len(proxied) else []
 
     async def _unmarked(self, vhost: str) -> list[Json]:
-        """Connections that lack a proxy's mark, without our own."""
+        """Return the connections that lack the proxy's mark, except the move's own."""
         return [
             each
             for each in await self.api.connections(vhost)
@@ -134,11 +137,12 @@ class MoveEnd:
         ]
 
     async def clients(self, vhost: str) -> list[Json]:
-        """All connections, without our own."""
+        """Return all connections to the vhost, except the move's own."""
         listed = {} if self.api.stats_disabled else await self.api.connections(vhost)
         found = {each["name"]: each for each in listed}
         users = {self.side.user, *await self.api.permissions(vhost)}
-        if self.api.stats_disabled or len(users) <= _FEW_USERS:  # one request for each user
+        # This takes one request for each user, so avoid it if there are many.
+        if self.api.stats_disabled or len(users) <= _FEW_USERS:
             for each in await self.api.tracked(vhost, users):
                 found.setdefault(each["name"], each)
         ours = self.ours | {link.name for link in self._links if link.failure is None}
@@ -149,8 +153,11 @@ class MoveEnd:
         ]
 
     async def cut(self, link: AmqpClient) -> None:
-        """Have the broker close one of our connections. A blocked broker doesn't read from it, but
-        would later read what is in the buffer, even if we had closed our end long before."""
+        """Make the broker close one of the move's own connections.
+
+        Closing our end is not enough. A blocked broker doesn't read from the connection, but once
+        it is unblocked it would still read and publish what is in its buffer.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CUT_TIMEOUT):
                 while link.failure is None:
@@ -178,7 +185,7 @@ def _properties(connection: Json) -> Json:
 
 
 def trust(ca_file: Path | None) -> ssl.SSLContext:
-    """The TLS context for management APIs and AMQP ports."""
+    """Return the TLS context for connecting to management APIs and AMQP ports."""
     try:
         return client_context(ca_file)
     except (OSError, ssl.SSLError) as error:

@@ -1,11 +1,11 @@
 """Fills a queue at the target beyond its length limit.
 
-A queue with a length limit can hold more than the limit, because its consumers' messages are
-requeued when their connections end. So the move fills the new queue up to its limit, and then
-fetches a message from the head for each that it adds at the tail. When all messages are there, the
-move closes the connection that holds the fetched ones, and the broker requeues each in its place.
-The move uses Basic.Get rather than a consumer, because an auto-delete queue is deleted with its
-last consumer.
+A queue with a length limit can hold more than the limit, because its consumers' unacknowledged
+messages are requeued when their connections end. So the move fills the new queue up to its limit,
+and then fetches a message from the head for each message that it adds at the tail. When all
+messages are there, the move closes the connection that holds the fetched ones, and the broker
+requeues each in its place. The move uses Basic.Get rather than a consumer, because an auto-delete
+queue is deleted with its last consumer.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ class QueueCapacity:
         self._most = math.inf if queue.capacity is None else queue.capacity
         self._most_bytes = math.inf if queue.capacity_bytes is None else queue.capacity_bytes
         self._free = self._most - before
-        # The queue's current size in bytes is unknown, so count bytes as they are fetched.
+        # If the queue already holds messages, their size is unknown. So assume that no bytes are
+        # free, and count only the bytes of fetched messages as free.
         self._free_bytes = 0 if before and queue.capacity_bytes is not None else self._most_bytes
         self.window = migration_limits.MOVE_PREFETCH
         """How many messages may be unconfirmed at once."""
@@ -48,7 +49,9 @@ class QueueCapacity:
         link.on_message = self._hold
 
     async def consume(self) -> None:
-        """Consume everything. A quorum queue restores the order only of one consumer's messages."""
+        """Free capacity in a quorum queue by consuming all its messages. A quorum queue restores
+        the order of requeued messages only if they all come from one consumer.
+        """
         self._free = self._free_bytes = math.inf
         self.window = _WINDOW
         most = spec.Basic.Qos(prefetch_count=_MOST)
@@ -56,8 +59,9 @@ class QueueCapacity:
         await self._link.call(methods.AmqpConsume(queue=self._queue), spec.Basic.ConsumeOk)
 
     def take(self, size: int) -> bool:
-        """Reserve capacity for a message of `size` bytes. If there is none, ask `make` to free
-        some."""
+        """Reserve capacity for a message of `size` bytes, and return True. If there is not enough,
+        wake `make` to free some, and return False.
+        """
         if self._free < 1 or self._free_bytes < size:
             self._wanted = size
             self._is_wanted.set()
@@ -77,7 +81,9 @@ class QueueCapacity:
                 before = settled()
                 answer: object = await self._link.call(get, spec.Basic.GetOk, spec.Basic.GetEmpty)
                 if isinstance(answer, spec.Basic.GetEmpty):
-                    if before:  # the queue itself refuses a message that is still too large
+                    # The queue is empty, so let the message through: the queue itself refuses it if
+                    # it is too large.
+                    if before:
                         self._free, self._free_bytes = (
                             self._most,
                             max(self._most_bytes, self._wanted),
@@ -102,8 +108,9 @@ async def free_capacity(
     settled: Callable[[], bool],
     proceed: Callable[[], None],
 ) -> AsyncIterator[QueueCapacity]:
-    """Keep freeing capacity, over `link`, in a queue that starts with `before` messages, until the
-    context exits."""
+    """Yield a `QueueCapacity` that frees capacity in the target's queue until the context exits.
+    `link` is the connection that it uses, and `before` the queue's initial number of messages.
+    """
     capacity = QueueCapacity(link, queue, before)
     if queue.quorum_there:
         await capacity.consume()

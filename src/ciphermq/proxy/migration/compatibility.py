@@ -16,7 +16,7 @@ _OLD_POLICY_KEYS: Final = frozenset({"queue-mode", "queue-master-locator"})
 _OLD_ARGUMENTS: Final = frozenset({"x-queue-mode", "x-queue-master-locator"})
 
 Instead = dict[str, dict[str, Json | None]]
-"""Replacement definitions by kind and name; None omits the definition."""
+"""Replacement definitions, by kind and name. None means that the definition is left out."""
 
 
 class Changes(msgspec.Struct, kw_only=True):
@@ -45,7 +45,7 @@ class Changes(msgspec.Struct, kw_only=True):
 
     @property
     def behind(self) -> set[str]:
-        """Queues that the target doesn't get."""
+        """The names of the queues that are left behind, and not created at the target."""
         return {name for name, each in self.there.get("queues", {}).items() if each is None}
 
     def inverted(self) -> Changes:
@@ -53,8 +53,9 @@ class Changes(msgspec.Struct, kw_only=True):
         return Changes(there=self.here, here=self.there)
 
     def again(self) -> Changes:
-        """Return the changes for a new attempt, without what was left behind: the user decides that
-        again."""
+        """Return the changes for a new attempt. Definitions that were left behind are no longer
+        marked, because the user has to decide about them again.
+        """
         found = Changes()
         for kind, things in self.there.items():
             kept: dict[str, Json | None] = {
@@ -66,7 +67,7 @@ class Changes(msgspec.Struct, kw_only=True):
 
 
 def fit(wanted: Definitions, changes: Changes) -> Definitions:
-    """The source's definitions with these changes, for the target."""
+    """Apply `changes` to the source's definitions, and return the definitions for the target."""
     fitted = copy.copy(wanted)
     for kind in ("exchanges", "queues", "policies"):
         known = dict(getattr(wanted, kind))
@@ -75,7 +76,8 @@ def fit(wanted: Definitions, changes: Changes) -> Definitions:
             if instead is None:
                 known.pop(name, None)
             elif former is None or (
-                # Keep a queue that has been redeclared meanwhile.
+                # If a queue has been redeclared with other properties since the change was
+                # recorded, keep its new definition.
                 name in known and not (kind == "queues" and difference(former, known[name]))
             ):
                 known[name] = instead
@@ -100,7 +102,9 @@ def fit(wanted: Definitions, changes: Changes) -> Definitions:
 
 
 def equal_policy(policy: Json) -> Json | None:
-    """The policy without keys that only older brokers support; None when no key is left."""
+    """Return the policy without the keys that only older brokers support, or None if no key is
+    left.
+    """
     definition = {
         name: value
         for name, value in policy["definition"].items()
@@ -118,7 +122,7 @@ def equal_queue(queue: Json) -> Json:
 
 
 def quorum_queue(queue: Json) -> Json:
-    """The definition of a quorum queue that replaces a mirrored one."""
+    """Return the definition of a quorum queue that replaces this mirrored queue."""
     found = equal_queue(queue)
     arguments = found["arguments"] | {"x-queue-type": "quorum"}
     arguments.pop("x-queue-version", None)
@@ -145,12 +149,12 @@ def mirrored(wanted: Definitions) -> list[str]:
 def _matches(pattern: str, name: str) -> bool:
     try:
         return re.search(pattern, name) is not None
-    except re.error:  # Erlang supports a few forms that Python doesn't
+    except re.error:  # RabbitMQ's patterns are Erlang's, which have a few forms that Python lacks
         return False
 
 
 def shapes(things: Iterable[Json], by: Callable[[Json], object]) -> dict[str, list[Json]]:
-    """Group definitions that differ only in their names."""
+    """Group definitions by the result of `by`, which ignores their names."""
     found: dict[str, list[Json]] = {}
     for each in things:
         found.setdefault(repr(by(each)), []).append(each)

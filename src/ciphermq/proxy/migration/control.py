@@ -59,7 +59,7 @@ class ProxyControl:
     # --- the vhost's target ---------------------------------------------------------------------
 
     async def target(self, vhost: str) -> Target:
-        """The vhost's target, or the default one."""
+        """Return the farm or backend that the vhost is mapped to, or else the default one."""
         maps = await self._asked("MAP", "PRINT")
         found = maps["vhosts"].get(vhost) or maps["default"]
         if not found:
@@ -70,7 +70,7 @@ class ProxyControl:
         return Target(kind, name)
 
     async def backends(self, target: Target) -> list[Backend]:
-        """The target's backends, in the farm's order."""
+        """Return the backends of a farm in order, or the single backend that `target` names."""
         known = msgspec.convert(await self._asked("BACKEND", "PRINT"), list[Backend])
         by_name = {backend.name: backend for backend in known}
         names: tuple[str, ...] = (target.name,)
@@ -90,7 +90,9 @@ class ProxyControl:
     # --- the configuration file -----------------------------------------------------------------
 
     async def file_is_current(self) -> bool | None:
-        """Whether the file contains the running configuration; None when there is no file."""
+        """Return whether the proxy's configuration file matches its running configuration, or None
+        if the proxy has no usable file.
+        """
         try:
             return not await self._asked("CONFIG", "DIFF")
         except MoveError:
@@ -110,20 +112,24 @@ class ProxyControl:
         await self.say("VHOST", "MOVING", vhost, shown.decode(errors="ignore"))
 
     async def unpause(self, vhost: str) -> None:
-        """Let held clients continue. Update the file if it was current, for the next restart."""
+        """Unpause the vhost, so that waiting clients continue. If the configuration file was up to
+        date, save it, so that a restarted proxy is not paused either.
+        """
         saved = await self.file_is_current()
         await self.say("VHOST", "UNPAUSE", vhost)
         if saved:
             await self.save()
 
     async def sessions(self, vhost: str) -> list[int]:
-        """Sessions of the vhost that have a connection to a broker, or are getting one. Held
-        sessions don't count."""
+        """Return the ids of the vhost's sessions that are connected or connecting to a broker.
+        Sessions that wait because the vhost is paused are not included.
+        """
         return [session["id"] for session in await self._at_a_broker(vhost)]
 
     async def addresses(self, vhost: str) -> list[tuple[str, str]]:
-        """The addresses by which a broker may know each of these sessions: the proxy's, or with a
-        PROXY header the client's."""
+        """Return the two addresses by which a broker may know each of the vhost's sessions: the
+        proxy's address, and the client's, which applies if the proxy sends a PROXY header.
+        """
         sessions = await self._at_a_broker(vhost)
         return [(session["egressLocal"], session["ingressRemote"]) for session in sessions]
 
@@ -132,7 +138,9 @@ class ProxyControl:
         return [one for one in listed if one["vhost"] == vhost and one["state"] in _AT_A_BROKER]
 
     async def end_session(self, number: int, *, force: bool) -> None:
-        """Ask a client to disconnect, or force it. It may have disconnected meanwhile."""
+        """Ask a client to disconnect, or force it. It is no error if the client has already
+        left.
+        """
         try:
             act = "FORCE_DISCONNECT" if force else "DISCONNECT_GRACEFUL"
             await self.say("SESSION", str(number), act)

@@ -24,7 +24,8 @@ _USER_PARTS = ("password_hash", "hashing_algorithm", "tags")
 async def copy_vhost(
     vhost: str, source: MoveEnd, target: MoveEnd, changes: Changes, *, prune: bool
 ) -> bool:
-    """Copy the vhost, its users' permissions and its definitions; whether quorum queues were made.
+    """Copy the vhost with its users, permissions and definitions to the target. Return whether any
+    quorum queue was created.
 
     Raises MoveError when a definition conflicts with the target's, or the target refuses it.
     """
@@ -35,7 +36,8 @@ async def copy_vhost(
     like = await source.api.ask("GET", "vhosts", vhost) or {}
     if there is None or await target.api.other_queue_type(vhost, like):
         await target.api.make_vhost(vhost, like)
-    # An older RabbitMQ doesn't change a vhost's default queue type: there each queue names its own.
+    # An older RabbitMQ doesn't change a vhost's default queue type. If the default still differs,
+    # each queue's definition must name its type.
     say_type = await target.api.other_queue_type(vhost, like)
     there = there or Definitions()
     difference = compare(fit(wanted, changes), there)
@@ -103,7 +105,9 @@ async def _copy_users(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
 
 
 async def _delete(vhost: str, target: MoveEnd, extra: Definitions) -> None:
-    """Delete what the source doesn't have; a queue only if it is empty and unused."""
+    """Delete the `extra` definitions, which only the target has. A queue is deleted only if it is
+    empty and unused.
+    """
     api = target.api
     for binding in extra.bindings.values():
         kind = "q" if binding["destination_type"] == "queue" else "e"

@@ -1,7 +1,7 @@
 """A virtual host's definitions, and the differences between two brokers' definitions. No I/O.
 
-The definitions are those of ``/api/definitions/VHOST``, left as JSON: so members that only a newer
-RabbitMQ knows are copied, too.
+The definitions come from ``/api/definitions/VHOST``. They are kept as plain JSON, so that members
+which only a newer RabbitMQ knows are copied too.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from ciphermq.proxy.migration.moved_queue import is_ours
 
 Json = dict[str, Any]
 
-# Runtime parameters that belong to the vhost itself. The others start something (a shovel, a
-# federation link), which must not run at both sides.
+# The runtime parameters that are copied, because they only configure the vhost. All others start
+# something, such as a shovel or a federation link, that must not run on both sides.
 _OWN_PARAMETERS: Final = frozenset({"operator_policy", "vhost-limits"})
 
 _SHRINKING: Final = frozenset(
@@ -60,7 +60,9 @@ class Definitions:
 
     @classmethod
     def of(cls, exported: Mapping[str, Any]) -> Definitions:
-        """Read the API's answer. Leave out what a move has made for itself."""
+        """Build the definitions from the API's answer, leaving out the move's own temporary
+        objects.
+        """
         queues = {
             _by_name(each): each
             for each in exported.get("queues", ())
@@ -97,7 +99,7 @@ class Definitions:
         return sum(len(kind) for _, kind in self.kinds())
 
     def kinds(self) -> Iterable[tuple[str, dict[Hashable, Json]]]:
-        """Each kind of definition with its name in the API."""
+        """Return each kind of definition, as a pair of its name in the API and its definitions."""
         return (
             ("exchanges", self.exchanges),
             ("queues", self.queues),
@@ -135,7 +137,8 @@ def compare(source: Definitions, target: Definitions) -> DefinitionDifference:
     """Return the changes needed to make `target` like `source`.
 
     An exchange or queue that exists at the target with other properties is a conflict, since
-    neither can be changed. A policy or limit is no conflict: the source's replaces the target's.
+    neither can be changed. A policy or limit that differs is not a conflict: the source's version
+    replaces the target's.
     """
     missing, extra = Definitions(), Definitions()
     conflicts = []
@@ -158,7 +161,9 @@ def _plain(thing: Json) -> Json:
 
 
 def difference(wanted: Json, there: Json) -> str:
-    """The first difference between two exchanges or queues; empty if there is none."""
+    """Describe the first difference between two exchanges or queues, or return "" if there is
+    none.
+    """
     for name in ("type", "durable", "auto_delete", "internal"):
         if name in wanted and name in there and wanted[name] != there[name]:
             return f"{name} is {wanted[name]} at the source and {there[name]} at the target"
@@ -173,7 +178,7 @@ def difference(wanted: Json, there: Json) -> str:
 
 
 def _queue_arguments(thing: Json) -> Json:
-    """The arguments without the type `classic`, which is the default."""
+    """Return the arguments without `x-queue-type: classic`, which is the default."""
     arguments = dict(thing.get("arguments") or {})
     if arguments.get("x-queue-type") == "classic":
         del arguments["x-queue-type"]
@@ -181,7 +186,7 @@ def _queue_arguments(thing: Json) -> Json:
 
 
 def label(thing: Json) -> str:
-    """A definition's name for the user."""
+    """Return a definition's name, for messages to the user."""
     if "destination" in thing:
         key = f" ({thing['routing_key']})" if thing["routing_key"] else ""
         return f"{thing['source']} -> {thing['destination']}{key}"
@@ -189,7 +194,9 @@ def label(thing: Json) -> str:
 
 
 def named_by_server(queue: str) -> bool:
-    """Whether the server has named the queue: clients can't declare such a name elsewhere."""
+    """Return whether RabbitMQ generated the queue's name. Such a name can't be declared on another
+    broker.
+    """
     return queue.startswith("amq.")
 
 
@@ -200,7 +207,7 @@ def is_movable(queue: Json) -> bool:
 
 
 def with_type(queue: Json) -> Json:
-    """The queue's definition with its type, also where that is the default."""
+    """Return the queue's definition with an explicit `x-queue-type`, even for a classic queue."""
     return queue | {"arguments": {"x-queue-type": "classic"} | (queue.get("arguments") or {})}
 
 
@@ -222,22 +229,25 @@ def may_shrink(queue: Json) -> bool:
 
 
 def expires_after(queue: Json) -> float | None:
-    """Seconds without use after which the broker deletes the queue; None if it never does."""
+    """Return the seconds without use after which the broker deletes the queue, or None if never."""
     policy = queue.get("effective_policy_definition") or {}
     times = [(queue.get("arguments") or {}).get("x-expires"), policy.get("expires")]
     return min((each / 1000 for each in times if isinstance(each, int)), default=None)
 
 
 def keeps_requeued(queue: Json) -> bool:
-    """Whether a queue keeps a message that is requeued once."""
+    """Return whether the queue keeps requeued messages. With a delivery limit of 0 it drops
+    them.
+    """
     policy = queue.get("effective_policy_definition") or {}
     arguments = queue.get("arguments") or {}
     return 0 not in (arguments.get("x-delivery-limit"), policy.get("delivery-limit"))
 
 
 def length_limit(queue: Json, bound: str = "max-length") -> int | None:
-    """How many messages, or with `max-length-bytes` bytes, a queue holds before it refuses more;
-    None if it never refuses."""
+    """Return the limit above which the queue refuses publishes, or None if it never refuses them.
+    The limit is in messages, or in bytes if `bound` is `max-length-bytes`.
+    """
     policy = queue.get("effective_policy_definition") or {}
     arguments = queue.get("arguments") or {}
     overflow = str(arguments.get("x-overflow") or policy.get("overflow") or "")
@@ -247,9 +257,11 @@ def length_limit(queue: Json, bound: str = "max-length") -> int | None:
 
 
 def too_full(queue: Json, ready: int) -> str:
-    """Describe the problem if the queue exceeds its length limit and drops requeued messages,
-    because no queue at the target can be filled that far. Return an empty string otherwise. `ready`
-    excludes unacknowledged messages."""
+    """Return a description of the problem if the queue is too full to move, or else "".
+
+    A queue is too full if it exceeds its length limit and drops requeued messages, because the
+    target's queue then can't be filled that far. `ready` excludes unacknowledged messages.
+    """
     if keeps_requeued(queue):
         return ""
     for bound, kind, most in (

@@ -41,7 +41,8 @@ async def examine(
 ) -> TrialResult:
     """Try the missing definitions at the target, and compare both sides' limits.
 
-    `counts`: messages by queue. Raises TransportError when the target can't be reached over AMQP.
+    `counts` has the number of messages in each queue. Raises `TransportError` if the target can't
+    be reached over AMQP.
     """
     like = await source.api.ask("GET", "vhosts", vhost) or {}
     alarms = await target.api.alarms()
@@ -73,7 +74,8 @@ async def _with_sizes(
     vhost: str, source: MoveEnd, counts: dict[str, int], *, max_wait: float
 ) -> list[Json]:
     """Return the non-empty queues with their sizes in bytes. A broker reports sizes some seconds
-    late, or never."""
+    late, or never, so wait for them up to `max_wait` seconds.
+    """
     deadline = time.monotonic() + max_wait
     while True:
         listed = [each for each in await source.api.queues(vhost) if counts.get(each["name"])]
@@ -116,7 +118,7 @@ async def _compare_sizes(
 async def _compare_connections(
     vhost: str, source: MoveEnd, target: MoveEnd, found: TrialResult
 ) -> None:
-    """Check that limits on connections allow those that a move needs."""
+    """Add a problem to `found` if a connection limit on either side is too low for the move."""
     listed = [each for each in await source.api.queues(vhost) if is_movable(each)]
     guards = sum(1 for each in listed if each["auto_delete"])
     # Expiring queues are kept alive at both sides: each quorum queue needs a connection, and all
@@ -127,7 +129,7 @@ async def _compare_connections(
     for broker, limit, least in (
         (source, here, _LEAST + guards + both),
         (target, await target.api.limit(vhost), _LEAST + both),
-        (target, here, _LEAST + both),  # the vhost's limits are copied
+        (target, here, _LEAST + both),  # the source's limit will be copied to the target
     ):
         if limit is not None and limit < least:
             text = (
@@ -139,7 +141,7 @@ async def _compare_connections(
 
 
 _USUAL: Final = 16 * limits.MIB
-"""Bytes that RabbitMQ 4 accepts in a message by default; 3.8 to 3.13 accept 128 MiB."""
+"""The default maximum message size of RabbitMQ 4. Versions 3.8 to 3.13 accept 128 MiB."""
 
 
 @dataclass
@@ -150,11 +152,11 @@ class TrialResult:
     notes: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     refused: list[tuple[str, Json, str]] = field(default_factory=list)
-    """Kind, definition, reason."""
+    """The kind, the definition and the reason, for each definition that the target refuses."""
     odd: list[str] = field(default_factory=list)
-    """Bindings that would not match as before."""
+    """Descriptions of bindings that would match different messages at the target."""
     largest: int | None = None
-    """The largest message that the target accepts, in bytes; None if unknown or not asked."""
+    """The target's maximum message size in bytes, or None if it is unknown or was not probed."""
 
 
 async def try_out(
@@ -190,7 +192,9 @@ async def try_out(
 
 
 async def _try_queues(target: MoveEnd, vhost: str, alike: list[Json], found: TrialResult) -> None:
-    """Try one of these queues, which differ only in their names."""
+    """Try to create one of these queues at the target, and record the result for all of them. They
+    differ only in their names.
+    """
     where = ("queues", vhost, alike[0]["name"])
     names = ("durable", "auto_delete", "arguments")
     why = await _refusal(target, *where, body=_body(alike[0], *names))
@@ -230,7 +234,7 @@ async def _try_policy(target: MoveEnd, vhost: str, policy: Json, found: TrialRes
 
 
 async def _refusal(broker: MoveEnd, *path: str, body: object) -> str:
-    """The API's reason for refusing the request; empty if it doesn't."""
+    """Send a PUT request, and return the API's reason for refusing it, or "" if it succeeds."""
     try:
         await broker.api.ask("PUT", *path, body=body)
     except MoveError as error:
@@ -262,8 +266,10 @@ def _few(things: list[Json]) -> str:
 
 
 async def takes(link: AmqpClient, size: int) -> int | None:
-    """Test whether the broker accepts a message of `size` bytes, sent to no queue. None if it does;
-    otherwise its limit in bytes, or 0 if it doesn't name one."""
+    """Test whether the broker accepts a message of `size` bytes, by publishing one to no queue.
+
+    Return None if it does. Otherwise return its limit in bytes, or 0 if its error names none.
+    """
     await link.call(spec.Confirm.Select(), spec.Confirm.SelectOk)
     link.on_confirm = nothing
     header = pamqp.header.ContentHeader(body_size=size, properties=spec.Basic.Properties())

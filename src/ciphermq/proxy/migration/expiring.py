@@ -3,9 +3,9 @@
 A move disconnects all clients, so the broker would delete such a queue with its messages. A passive
 declare restarts a classic queue's timer, so the move repeats that at both sides until clients are
 back. A consumer would also work, but a client's exclusive consumer keeps others out, and an
-auto-delete queue is deleted with its last consumer. Only a consumer keeps a quorum queue alive, so
-`KeepAliveConsumers` adds one that gets no messages. RabbitMQ from 4.0 on supports that only in AMQP
-1.0.
+auto-delete queue is deleted with its last consumer. For a quorum queue, only a consumer restarts
+the timer, so `KeepAliveConsumers` adds one that gets no messages. RabbitMQ from 4.0 on supports
+such a consumer only in AMQP 1.0.
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ class QueueRenewal:
     async def close(self) -> None:
         """Renew all queues one last time, so that each has its full expiry time, and stop."""
         if self._task is not None:
-            async with self._lock:  # so that no request is in flight
+            # Take the lock, so that the task is not cancelled in the middle of a request.
+            async with self._lock:
                 self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
         with contextlib.suppress(CipherMQError):
@@ -82,8 +83,8 @@ class QueueRenewal:
         while True:
             due = min((each.due for each in self._queues.values()), default=loop.time() + _SELDOM)
             await asyncio.sleep(max(due - loop.time(), _OFTEN / 2))
-            # Other code ends the move if the broker doesn't answer. Its queues expire only while it
-            # runs, so keep retrying.
+            # If the broker doesn't answer, other code ends the move. The broker's queues can expire
+            # only while it is running, so just keep trying.
             with contextlib.suppress(CipherMQError):
                 await self._renew()
 
@@ -105,7 +106,8 @@ class QueueRenewal:
                     del self._queues[name]
                     self.gone.add(name)
                 except asyncio.CancelledError:
-                    self._link.abort()  # its answer would be mistaken for the next request's
+                    # The cancelled request's answer would be mistaken for the next one's.
+                    self._link.abort()
                     raise
                 each.due = began + each.every
 

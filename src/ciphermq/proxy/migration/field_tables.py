@@ -2,8 +2,8 @@
 
 The management API reports `5` for a number of any of nine types. It reports `"undefined"` for
 AMQP's void, with which a binding of a headers exchange tests only for a header's presence. A
-binding made from such a report may never match. `bindings` recovers the types from the candidates
-that this module lists.
+binding made from such a report may never match. The module `bindings` recovers the types from the
+candidates that this module lists.
 
 A typed value is a pair of RabbitMQ's name of the type and the value. A table is a list of names and
 typed values.
@@ -48,9 +48,10 @@ def is_plain(arguments: dict[str, Any]) -> bool:
 
 
 def possible(arguments: dict[str, Any]) -> Iterator[Table]:
-    """Tables that the API would report like this, the likeliest first, up to a limit.
+    """Yield the typed tables that the API would report as `arguments`, the likeliest first.
 
-    Most applications use one type for all their numbers.
+    Most applications use one type for all their numbers, so such tables come first. At most `_MOST`
+    tables are yielded.
     """
     names = sorted(arguments, key=str.encode)
     choices = [list(_possible(arguments[name])) for name in names]
@@ -61,7 +62,7 @@ def possible(arguments: dict[str, Any]) -> Iterator[Table]:
 
 
 def _possible(value: Any) -> Iterator[Typed]:
-    """Typed values that the API would report like this, the likeliest first."""
+    """Yield the typed values that the API would report as `value`, the likeliest first."""
     if isinstance(value, bool):
         return iter([("bool", value)])
     if isinstance(value, str):
@@ -106,7 +107,7 @@ def _fractions(value: float) -> Iterator[Typed]:
 
 
 def encode(table: Table) -> bytes:
-    """A field table, with its length."""
+    """Encode a typed table as an AMQP field table, including its length prefix."""
     data = b"".join(_short(name) + _field(*value) for name, value in table)
     return len(data).to_bytes(4, "big") + data
 

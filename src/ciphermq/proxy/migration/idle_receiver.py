@@ -17,7 +17,7 @@ _SASL, _PLAIN_AMQP = b"AMQP\x03\x01\x00\x00", b"AMQP\x00\x01\x00\x00"
 _OPEN, _BEGIN, _ATTACH, _CLOSE = 0x10, 0x11, 0x12, 0x18
 _SASL_INIT, _SASL_OUTCOME, _SUCCESS = 0x41, 0x44, b"\x50\x00"
 _SOURCE, _TARGET = 0x28, 0x29
-_REFUSALS: Final = frozenset({0x16, 0x17, _CLOSE})  # detach, end, close
+_REFUSALS: Final = frozenset({0x16, 0x17, _CLOSE})  # the codes of the detach, end and close frames
 _NULL, _RECEIVER = b"\x40", b"\x41"
 _EMPTY_FRAME: Final = b"\x00\x00\x00\x08\x02\x00\x00\x00"
 _HEARTBEAT: Final = 5.0
@@ -38,8 +38,8 @@ class IdleReceiver:
 
     @classmethod
     async def open(cls, broker: MoveEnd, vhost: str, queue: str) -> IdleReceiver | None:
-        """Consume from the queue at the first node that can be reached; None if there is no such
-        queue.
+        """Attach to the queue at the first node that can be reached. Return None if the queue
+        doesn't exist.
 
         Raises TransportError, MoveError.
         """
@@ -69,7 +69,7 @@ class IdleReceiver:
         login = f"\0{node.user}\0{node.password}".encode()
         self._writer.write(_SASL)
         await self._reader.readexactly(len(_SASL))
-        await self._answer()  # the mechanisms
+        await self._answer()  # skip the broker's list of SASL mechanisms
         self._send(_SASL_INIT, _symbol("PLAIN"), _sized(0xB0, login), kind=1)
         code, outcome = await self._answer()
         if code != _SASL_OUTCOME or _SUCCESS not in outcome:
@@ -114,7 +114,7 @@ class IdleReceiver:
         self._writer.write(head + body)
 
     async def _answer(self) -> tuple[int, bytes]:
-        """The next frame's code and content; heartbeats have the code 0."""
+        """Read the next frame, and return its code and content. A heartbeat has the code 0."""
         size = int.from_bytes(await self._reader.readexactly(4), "big")
         frame = await self._reader.readexactly(size - 4)
         body = frame[frame[0] * 4 - 4 :]
@@ -122,7 +122,7 @@ class IdleReceiver:
 
 
 def _described(code: int, *fields: bytes) -> bytes:
-    """A list of fields, with the code of its type."""
+    """Encode an AMQP 1.0 described list: the type's `code`, followed by its fields."""
     return bytes((0, 0x53, code)) + _sized(0xD0, len(fields).to_bytes(4, "big") + b"".join(fields))
 
 

@@ -3,15 +3,18 @@ clients.
 
 An auto-delete queue is deleted with its messages when its last consumer ends, and a move
 disconnects all consumers. So the move keeps its own consumer on the queue until the messages are
-moved. That consumer should get no message, or the order would change. It asks for no credit, which
-RabbitMQ before 4.0 supports. Its channel also has a prefetch count of one, which an unacknowledged
-message in a temporary queue uses up. RabbitMQ from 4.3 on supports neither, and a vhost may allow
-no further queue. The consumer may then get one message, which it holds and requeues before the
-queue is moved.
+moved. That consumer should get no message, because that would change the order.
 
-A quorum queue that expires when unused (`x-expires`) gets such a consumer at both sides. It
-survives the consumer's end, but allows no prefetch count for a channel. RabbitMQ from 4.0 on
-supports a consumer without credit only in AMQP 1.0, so `IdleReceiver` is used there.
+Two precautions prevent deliveries. The consumer asks for no credit, which RabbitMQ supports before
+4.0. And its channel has a prefetch count of one, which is used up by an unacknowledged message from
+a temporary queue. RabbitMQ from 4.3 on supports neither precaution, and a vhost's queue limit may
+rule out the temporary queue. The consumer may then get one message, which it holds and requeues
+before the queue is moved.
+
+A quorum queue that expires when unused (`x-expires`) gets a keep-alive consumer on both sides. Such
+a queue is not deleted when the consumer ends, but it doesn't allow a prefetch count for a whole
+channel. RabbitMQ from 4.0 on supports a consumer without credit only in AMQP 1.0, so `IdleReceiver`
+is used there.
 """
 
 from __future__ import annotations
@@ -50,11 +53,15 @@ class KeepAliveConsumers:
     def __init__(self) -> None:
         self._consumers: dict[str, _Consumer] = {}
         self._lasting: dict[str, AmqpClient | IdleReceiver | None] = {}
-        """Consumers of quorum queues that expire; None while `release` has handed one over."""
+        """The consumers of expiring quorum queues. The value is None while `release` has handed the
+        queue over to the drain.
+        """
 
     @property
     def holding(self) -> set[str]:
-        """The queues of which a keep-alive consumer holds a message."""
+        """The queues from which a keep-alive consumer has received a message that it still
+        holds.
+        """
         return {queue for queue, each in self._consumers.items() if each.held}
 
     def has_consumer(self, queue: str) -> bool:
@@ -68,8 +75,9 @@ class KeepAliveConsumers:
                 self._lasting[queue] = await _idle(broker, vhost, queue)
 
     async def watch(self, broker: MoveEnd, vhost: str, queues: Iterable[str]) -> list[str]:
-        """Add a consumer to each of these queues; return those that refuse it, since they have an
-        exclusive consumer."""
+        """Add a keep-alive consumer to each queue. Return the queues that refuse one because they
+        have an exclusive consumer.
+        """
         refused = []
         for queue in queues:
             if queue in self._consumers:
@@ -98,8 +106,9 @@ class KeepAliveConsumers:
         starts consuming first, then the keep-alive consumer ends, which requeues the message in its
         original position.
 
-        An expiring quorum queue is handed over in any case: if it has a single active consumer,
-        that is ours. It doesn't expire before `link` consumes from it.
+        An expiring quorum queue is always handed over, because if it allows only a single active
+        consumer, the keep-alive consumer would be that one. The queue won't expire in the short
+        time until `link` consumes from it.
         """
         if (idle := self._lasting.get(queue)) is not None:
             self._lasting[queue] = None
@@ -122,7 +131,7 @@ class KeepAliveConsumers:
             link.requeue(message.tag)
 
     async def resume(self, broker: MoveEnd, vhost: str, queue: str) -> None:
-        """Consume again from an expiring queue that was handed over."""
+        """Restore the keep-alive consumer of an expiring queue that `release` has handed over."""
         if queue in self._lasting and self._lasting[queue] is None:
             self._lasting[queue] = await _idle(broker, vhost, queue)
 
@@ -152,7 +161,7 @@ class KeepAliveConsumers:
 
 
 async def _idle(broker: MoveEnd, vhost: str, queue: str) -> AmqpClient | IdleReceiver | None:
-    """A consumer that gets no message; None if the queue was deleted just now."""
+    """Start a consumer that gets no messages. Return None if the queue has just been deleted."""
     if broker.is_from(4, 0):
         return await IdleReceiver.open(broker, vhost, queue)
     link = await broker.link(vhost)

@@ -12,8 +12,9 @@ MOVE_ANSWER_TIMEOUT: Final = 60.0
 
 MOVE_PREFETCH: Final = 1000
 """Messages in flight per queue. RabbitMQ confirms at least every 25 ms, so this allows 40,000
-messages a second for each queue. It is also the maximum number of duplicates when the move or the
-target broker is killed. A killed source broker can cause as many."""
+messages a second for each queue. This is also the maximum number of duplicates when the move or the
+target broker is killed. Killing the source broker can cause the same number.
+"""
 
 MOVE_CLOSE_TIMEOUT: Final = 15.0
 """How long clients may take to answer their Close before the proxy disconnects them."""

@@ -79,14 +79,17 @@ async def _run(socket: Path, args: argparse.Namespace) -> int:
         work = asyncio.create_task(command.run())
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, work.cancel)
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # not under nohup
+        # Under nohup SIGHUP is ignored, and should stay so.
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
             loop.add_signal_handler(signal.SIGHUP, _hung_up, work)
         await work
         return command.code
 
 
 def _hung_up(work: asyncio.Task[None]) -> None:
-    """Stop the move gracefully after the terminal has closed. Only output to files continues."""
+    """Stop the move gracefully, because the terminal has closed. Output that doesn't go to a file
+    is discarded from now on.
+    """
     nowhere = os.open(os.devnull, os.O_WRONLY)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError):
@@ -129,7 +132,9 @@ class _Command:
             await self._begin_next(known, logins)
 
     def _undoes(self, known: MoveRecord) -> bool:
-        """Whether to undo the move in progress. With `--back`, a move back continues."""
+        """Return whether the arguments ask to undo the move in progress. If that move is itself a
+        move back, `--back` continues it.
+        """
         to = self._args.to
         if self._args.back or to in {known.source.name, known.target.name}:
             return not known.back if self._args.back else bool(to == known.source.name)
@@ -139,8 +144,9 @@ class _Command:
         )
 
     async def _begin_next(self, known: MoveRecord | None, logins: list[ManagementLogin]) -> None:
-        """Begin a move. If it fails before the first message, unpause clients that an earlier,
-        killed run has left paused."""
+        """Begin a move. If it fails before any message is moved, unpause the clients that an
+        earlier run left paused when it was killed.
+        """
         try:
             await self._begin(await self._next(known, logins), logins)
         except MoveStopped:
@@ -178,8 +184,11 @@ class _Command:
     # --- logins and addresses --------------------------------------------------------------------
 
     def _logins(self, known: MoveRecord | None) -> list[ManagementLogin]:
-        """The logins for source and target: from the arguments, or from the last move's record.
-        After `--back`, a repeated `--back` means the same source and target."""
+        """Return the logins for source and target, from the arguments or the last move's record.
+
+        When `--back` is repeated to continue a move back, "source" and "target" keep their meaning
+        from the first `--back`, although the record has them swapped.
+        """
         args, found = self._args, []
         sides: list[Side | None] = [None, None]
         if known is not None:
@@ -273,7 +282,7 @@ class _Command:
         if self._args.dry_run:
             print(f"{where}: {record.step}; would {'be undone' if back else 'go on'}")
             return
-        if record.step == "prepared":  # killed before the first message
+        if record.step == "prepared":  # the last run was killed before it moved a message
             await self._release(record)
             self._say_where(record, 0, 0.0)
             return
@@ -296,7 +305,9 @@ class _Command:
             await self._move(mover, act)
 
     def _brokers(self, record: MoveRecord, logins: list[ManagementLogin]) -> list[MoveEnd]:
-        """Both brokers, each with its own login: a record may have source and target swapped."""
+        """Return the record's source and target brokers. Logins are matched by URL, because the
+        record may have source and target the other way round from the arguments.
+        """
         tls, found = trust(self._args.ca), []
         for side in (record.source, record.target):
             login = next((each for each in logins if each.url == side.management), None)
@@ -331,7 +342,7 @@ class _Command:
         seconds: float,
         left: Mapping[str, Mapping[str, int]] | None = None,
     ) -> None:
-        """Print at which side the vhost is."""
+        """Print which side the vhost is on now."""
         back = record.step in {"undone", "prepared"}
         side = record.source if back else record.target
         if self._args.json:
@@ -354,7 +365,8 @@ def _name_left(mover: Mover) -> None:
 
 
 if __name__ == "__main__":  # ciphermq-proxy-ctl replaces itself with this process
-    # An interrupted move has to clean up.
+    # ciphermq-proxy-ctl lets these signals kill the process, but an interrupted move has to clean
+    # up.
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     sys.exit(main(sys.argv[1], sys.argv[2:]))

@@ -42,7 +42,7 @@ class Management:
         await self._client.aclose()
 
     async def ask(self, method: str, *path: str, body: object = None, columns: str = "") -> Any:
-        """Return the API's answer, or None for 404.
+        """Send a request to the API, and return its JSON answer, or None for status 404.
 
         Raises ConnectFailed, and MoveError with the API's own reason when it refuses.
         """
@@ -83,11 +83,12 @@ class Management:
     # --- reading --------------------------------------------------------------------------------
 
     async def identity(self) -> tuple[str, str, bool]:
-        """The cluster's name, its version, and whether our user may publish as other users.
+        """Return the cluster's name, its version, and whether our user may publish as other users.
 
         Also sets `stats_disabled`. An API without statistics lists no connections.
 
-        Raises MoveError when our user is no administrator, since it would see only a part.
+        Raises `MoveError` if our user is not an administrator, because other users can't see all
+        definitions.
         """
         who = await self.ask("GET", "whoami")
         tags = who["tags"] if isinstance(who["tags"], list) else who["tags"].split(",")
@@ -103,7 +104,7 @@ class Management:
         return node, str(overview["rabbitmq_version"]), "impersonator" in tags
 
     async def alarms(self) -> list[str]:
-        """The cluster's resource alarms. One node's alarm blocks all publishers."""
+        """Return the cluster's resource alarms. An alarm on one node blocks all publishers."""
         answer = await self._send("GET", "health/checks/alarms")
         if answer.status_code != httpx.codes.SERVICE_UNAVAILABLE:
             return []
@@ -114,13 +115,16 @@ class Management:
         ]
 
     async def queues(self, vhost: str) -> list[Json]:
-        """All queues, exclusive ones too, with the policies in effect."""
+        """Return all queues of the vhost, including exclusive ones, with their effective
+        policies.
+        """
         found: list[Json] = await self.ask("GET", "queues", vhost, columns=_QUEUE_COLUMNS)
         return found
 
     async def connections(self, vhost: str) -> list[Json]:
-        """The vhost's connections. New ones appear within five seconds, closed ones disappear at
-        once."""
+        """Return the vhost's connections. The API lists a new connection within five seconds, and
+        drops a closed one at once.
+        """
         columns = "name,user,peer_host,peer_port,client_properties"
         found: list[Json] = await self.ask("GET", "vhosts", vhost, "connections", columns=columns)
         return found
@@ -135,7 +139,9 @@ class Management:
         return found
 
     async def only_consumers(self, vhost: str) -> list[str]:
-        """Auto-delete queues with an exclusive consumer, as far as the API's list shows them."""
+        """Return the auto-delete queues that have an exclusive consumer. Without statistics, the
+        API shows none.
+        """
         listed = [] if self.stats_disabled else await self.ask("GET", "consumers", vhost) or []
         queues = {each["queue"]["name"] for each in listed if each.get("exclusive")}
         if not queues:
@@ -148,7 +154,9 @@ class Management:
         ]
 
     async def limit(self, vhost: str) -> int | None:
-        """How many connections our user may have to the vhost at once."""
+        """Return how many connections our user may have to the vhost, or None if there is no
+        limit.
+        """
         listed = [
             *(await self.ask("GET", "vhost-limits", vhost) or []),
             *(await self.ask("GET", "user-limits", self.user) or []),
@@ -169,7 +177,9 @@ class Management:
     # --- changing -------------------------------------------------------------------------------
 
     async def make_vhost(self, vhost: str, like: Mapping[str, Any]) -> None:
-        """Make a virtual host with the settings of `like`, another broker's."""
+        """Create a virtual host with the settings of `like`, which describes a vhost on another
+        broker.
+        """
         metadata = like.get("metadata") or {}
         body: Json = {"tracing": bool(like.get("tracing"))}
         if description := metadata.get("description"):
@@ -177,14 +187,17 @@ class Management:
         if tags := metadata.get("tags"):
             body["tags"] = ",".join(tags)
         kind = _queue_type(like)
-        # If the broker's default is another type, a queue without a type would change its type.
+        # Set the default queue type unless both are classic. Otherwise a queue that is declared
+        # without a type could get a different type on this broker.
         if kind != _CLASSIC or self.queue_type != _CLASSIC:
             body["default_queue_type"] = kind
-            body["defaultqueuetype"] = kind  # the name before RabbitMQ 3.11.12
+            body["defaultqueuetype"] = kind  # the setting's name before RabbitMQ 3.11.12
         await self.ask("PUT", "vhosts", vhost, body=body)
 
     async def other_queue_type(self, vhost: str, like: Mapping[str, Any]) -> bool:
-        """Whether queues without a type would get another type here than in `like`."""
+        """Return whether this broker's vhost has a different default queue type from the vhost
+        `like`.
+        """
         there = await self.ask("GET", "vhosts", vhost) or {}
         return _queue_type(there, self.queue_type) != _queue_type(like)
 
@@ -192,8 +205,11 @@ class Management:
         await self.ask("PUT", "permissions", vhost, user, body=dict(rights))
 
     async def delete_queue(self, vhost: str, queue: str, *, checked: bool) -> None:
-        """Delete a queue that has neither messages nor consumers. The broker checks that, unless
-        the caller has `checked` it: for quorum queues and streams the broker can't."""
+        """Delete a queue, provided that it has neither messages nor consumers.
+
+        The broker can't check that condition for quorum queues and streams. For those, check it
+        first and pass `checked`.
+        """
         where = "/".join(quote(part, safe="") for part in ("queues", vhost, queue))
         params = {} if checked else {"if-empty": "true", "if-unused": "true"}
         await self._request("DELETE", where, params=params)
@@ -205,18 +221,20 @@ class Management:
 
 
 def _queue_type(vhost: Mapping[str, Any], usual: str = _CLASSIC) -> str:
-    """The type of queues that are declared in this vhost without one."""
+    """Return the type that a queue gets in this vhost if its declaration names none."""
     kind = vhost.get("default_queue_type")
     return str(kind) if kind and kind != "undefined" else usual
 
 
 def _is_about_login(answer: httpx.Response) -> bool:
-    """Whether a 401 is about the login: RabbitMQ also answers it for some deletions of queues."""
+    """Return whether a 401 is about the login. RabbitMQ also sends 401 when it refuses to delete
+    some queues.
+    """
     return "queue" not in _reason(answer)
 
 
 def _reason(answer: httpx.Response) -> str:
-    """The API's reason for an error, or its status."""
+    """Return the HTTP status of an error, with the API's reason for it."""
     try:
         said = answer.json()
         return f"{answer.status_code} {said.get('reason') or said.get('error')}"

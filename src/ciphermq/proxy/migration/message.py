@@ -1,8 +1,8 @@
 """A message as the move forwards it: raw frames, which can be wrapped.
 
-A message that is set aside or left at the source is wrapped: it keeps its body, and one header
-holds its original header, exchange and routing key. So the broker ignores what its own headers ask
-for: it doesn't expire and isn't copied.
+A message that is set aside or left at the source is wrapped: it keeps its body, and a single header
+holds its original properties, exchange and routing key. So the broker doesn't act on the original
+properties: the message doesn't expire, and is not copied to other queues.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ _NOT_WRAPPED: Final = "a message that was set aside is not as a move has written
 
 
 class MovedMessage(NamedTuple):
-    """A delivery. `header` is the content header's payload, `frames` all frames of the content."""
+    """A delivered message. `header` is the payload of its content header, and `frames` holds its
+    header and body frames.
+    """
 
     tag: int
     exchange: bytes
@@ -115,7 +117,9 @@ class MovedMessage(NamedTuple):
         return MovedMessage(self.tag, b"", b"", header, frame + body)
 
     def unwrapped(self) -> MovedMessage:
-        """The original of a wrapped message. Raises MoveError for any other message."""
+        """Return the original of a wrapped message. Raises `MoveError` if this one is not
+        wrapped.
+        """
         try:
             start = self.header.index(_WRAPPER_HEADER, _FLAGS_AT) + len(_WRAPPER_HEADER)
             rest, _ = read_long(self.header, start)
@@ -124,7 +128,8 @@ class MovedMessage(NamedTuple):
         except (ValueError, AmqpFault):
             raise MoveError(_NOT_WRAPPED) from None
         header = rest[at:]
-        # With another size, the target would take the next message's frames for this one's.
+        # Check that the original header has the wrapper's body size. Otherwise the target would
+        # take the next message's frames as part of this message.
         if len(header) < _FLAGS_AT + 2 or header[:_FLAGS_AT] != self.header[:_FLAGS_AT]:
             raise MoveError(_NOT_WRAPPED)
         body = self.frames[len(self.header) + FRAME_OVERHEAD :]
@@ -136,7 +141,7 @@ def _header_frame(payload: bytes) -> bytes:
 
 
 def empty() -> MovedMessage:
-    """A message without properties or body."""
+    """Return a message without properties or body."""
     header = pamqp.header.ContentHeader(body_size=0, properties=spec.Basic.Properties())
     frame = pamqp.frame.marshal(header, 1)
     return MovedMessage(0, b"", b"", frame[7:-1], frame)

@@ -29,7 +29,7 @@ def temporary_name(prefix: str, name: str) -> str:
 
 
 def exchange_for(queue: str) -> str:
-    """The exchange that routes only to this queue while its messages are moved."""
+    """Return the name of the exchange that routes only to this queue while it is being moved."""
     return temporary_name(ASIDE, queue)
 
 
@@ -48,22 +48,23 @@ class MovedQueue:
     guards: int = 0
     """How many keep-alive consumers the move has on the queue."""
     counts_returns: bool = False
-    """The queue drops messages that are redelivered too often: a quorum queue."""
+    """Whether the queue drops messages that are redelivered too often, as a quorum queue does."""
     strict: bool = False
-    """The queue drops every message that is requeued."""
+    """Whether the queue drops every message that is requeued."""
     wrap: Literal["", "on", "off"] = ""
-    """`on`: messages are wrapped to be set aside. `off`: wrapped messages are put back."""
+    """`on` wraps the messages, to set them aside. `off` unwraps them, to put them back."""
     capacity: int | None = None
     """The target queue's limit in messages, above which it refuses publishes."""
     capacity_bytes: int | None = None
     """The target queue's limit in bytes, above which it refuses publishes."""
     quorum_there: bool = False
-    """The target's queue is a quorum queue."""
+    """Whether the target's queue is a quorum queue."""
     leaves: bool = False
-    """Messages that the target's queue refuses are left at the source."""
+    """Whether messages that the target's queue refuses are left at the source."""
     left: bool = False
-    """These messages were left by an earlier attempt. Any that are refused again stay where they
-    are."""
+    """Whether the drain is retrying messages that an earlier attempt left at the source. Messages
+    that are refused again stay where they are.
+    """
 
 
 @dataclass(slots=True)
@@ -73,9 +74,9 @@ class Drained:
     moved: int = 0
     moved_bytes: int = 0
     before: int = 0
-    """Messages that the target's queue had before."""
+    """The number of messages in the target's queue before the drain began."""
     expiring: bool = False
-    """Some of the messages have their own time to live."""
+    """Whether any of the moved messages has its own time to live."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,15 +84,17 @@ class DrainHelpers:
     """Helpers that a drain calls only when messages can't take the normal path."""
 
     aside: Callable[[str], Awaitable[AmqpClient]]
-    """Connect to where this queue's messages are set aside, at the source."""
+    """Connect to the temporary virtual host at the source where this queue's messages are set
+    aside.
+    """
     holder: Callable[[], Awaitable[AmqpClient]]
     """Open one more connection to the target."""
     cut: Callable[[AmqpClient], Awaitable[None]]
-    """Have the target close a connection, so that it never reads what is still in its buffer."""
+    """Make the target close a connection, so that it never reads what is still in its buffer."""
     release: Callable[[str, AmqpClient], Awaitable[None]]
     """Cancel the move's keep-alive consumer on a queue, and hand the queue to this connection."""
     leave: Callable[[str], Awaitable[AmqpClient]] | None = None
-    """Connect to where this queue's refused messages are left, at the source."""
+    """Connect to the temporary virtual host at the source where refused messages are left."""
 
 
 async def shielded(work: Coroutine[Any, Any, None]) -> None:

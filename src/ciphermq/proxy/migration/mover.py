@@ -1,12 +1,12 @@
 """The steps of a move in their order, and what happens when one of them fails.
 
 If the move fails before the first message is moved, it unpauses the vhost at the source: clients
-have noticed only a reconnect. From the first message to the last, part of each queue is at either
-side, so the vhost stays paused until the move is continued or undone.
+have noticed only a reconnect. From the first message to the last, the queues are split between the
+two sides, so the vhost stays paused until the move is continued or undone.
 
-A queue's first messages can't be put before the others. So an undo first sets aside the messages
-still at the source, then moves the target's messages back, then appends the messages that it set
-aside. This works with a target that accepts no more messages.
+Messages can't be inserted at the head of a queue. So an undo first sets aside the messages that are
+still at the source, then moves the target's messages back, and then appends the messages that it
+set aside. This works even if the target accepts no more messages.
 
 Queues that expire when unused are kept alive at both sides, from before clients are held until they
 are back. Nothing keeps them alive between two attempts, so an interrupted move sets their messages
@@ -46,11 +46,13 @@ from ciphermq.proxy.migration.vhost_drain import drain_vhost, set_aside, take_ba
 
 _POLL = 0.05
 _YOUNG = 2.0
-"""Seconds after which a quorum queue survives a crash of its node: RabbitMQ records a new quorum
-queue only after half a second, and loses its messages if the node crashes earlier."""
+"""Seconds to wait after creating a quorum queue. RabbitMQ records a new quorum queue only after
+half a second, and loses its messages if the node crashes before that.
+"""
 _SLOW = 6.0
-"""Seconds of waiting after which the user gets the reason. A broker's list of connections may be 5
-s old."""
+"""Seconds of waiting for clients to leave, after which the user is told the reason. A broker's list
+of connections may be 5 s old.
+"""
 
 
 async def _run_to_completion(work: Coroutine[Any, Any, None]) -> bool:
@@ -88,15 +90,17 @@ class Mover:
         self._guards = {broker: KeepAliveConsumers() for broker in brokers}
         self._renewals = {broker: QueueRenewal(broker, record.vhost) for broker in brokers}
         self._expiring: dict[str, float] = {}
-        """Queues that expire, and after how many seconds without use."""
+        """The queues that expire when unused, with their expiry times in seconds."""
         self._interrupted = False
-        """The user has interrupted the last steps."""
+        """Whether the user interrupted the final steps, which are completed regardless."""
         self._expiry_at_risk = False
-        """An interrupted move could not set aside the messages of expiring queues."""
+        """Whether an interrupted move has failed to set aside the messages of expiring queues."""
         self._keep_file: bool | None = None
         self._target_gone = False
         self.left: dict[str, dict[str, int]] = {}
-        """Messages that one side has refused and the other still has, by side and queue."""
+        """The number of messages that the other side has refused, by the side that still holds them
+        and by queue.
+        """
 
     @property
     def vhost(self) -> str:
@@ -105,8 +109,8 @@ class Mover:
     async def proceed(self) -> int:
         """Do all remaining steps; return how many messages were moved.
 
-        Raises MoveRefused when the vhost is unchanged at the source, MoveStopped when its messages
-        are at both sides.
+        Raises `MoveRefused` if the move failed with the vhost unchanged at the source, and
+        `MoveStopped` if it failed with messages on both sides.
         """
         return await self._guarded(self._to_the_end)
 
@@ -136,7 +140,7 @@ class Mover:
                 f"{self.record.source}: {why}"
             ) from error
         except BaseException:
-            # A bug in the move: clients must not stay paused until it is fixed.
+            # This is a bug in the move. If no message has moved, don't leave the clients paused.
             if self.record.step == "prepared":
                 await asyncio.shield(self._unpause())
             raise
@@ -163,7 +167,8 @@ class Mover:
                 self._expiry_at_risk = bool(self._expiring)
         if self._expiring and self.record.step != "remapped":
             try:
-                # An earlier attempt may not have put back all the messages that follow these.
+                # An earlier attempt may have left messages in KEPT, which belong after those in the
+                # queue. Put them back first, so that all are set aside in order.
                 await take_back(self.vhost, target, target, self._progress, KEPT)
                 await self._set_guarded_aside(target, KEPT)
             except CipherMQError:
@@ -260,7 +265,8 @@ class Mover:
         await self._recreate_expired()
         before = await count_temporary(self._source, ASIDE, self.vhost)
         if before and self.record.step == "draining":
-            # These are the first messages of their queues: the others have to go behind them.
+            # The set-aside messages are the first of their queues. So set the remaining messages
+            # aside behind them, and then put all of them back in order.
             here = await self._source.counts(self.vhost, list(before))
             rest = {name: count for name, count in here.items() if count}
             guard = self._guards[self._source]
@@ -271,7 +277,9 @@ class Mover:
         return moved
 
     async def bring(self) -> int:
-        """Retry the refused messages after a move, while clients are running."""
+        """Try again to move the messages that were refused during a finished move. Clients keep
+        running meanwhile.
+        """
         at_source = self.record.home == self.record.source
         home = self._source if at_source else self._target
         await self._grant_access(home)
@@ -285,7 +293,7 @@ class Mover:
         return moved
 
     async def _across(self) -> int:
-        """All steps up to the last message, before the vhost is remapped."""
+        """Do all steps before the remap, and return how many messages were moved."""
         if self.record.step != "prepared":
             await self._hold()
             await self._recreate_expired()
@@ -357,7 +365,9 @@ class Mover:
             await take_back(self.vhost, self._target, self._target, self._progress, KEPT)
 
     def _check_kept(self) -> None:
-        """Check that no queue has expired despite the renewal, as it can if this process stalls."""
+        """Raise `MoveError` if a queue has expired despite the renewal, which can happen if this
+        process stalls.
+        """
         names = {each["name"] for each in self.record.expiring.get("queues", ())}
         for broker, renewal in self._renewals.items():
             if gone := renewal.gone & names:
@@ -394,7 +404,8 @@ class Mover:
         unacknowledged messages are requeued."""
         listed = [each for each in await self._source.api.queues(self.vhost) if is_movable(each)]
         counts = await self._source.counts(self.vhost, [each["name"] for each in listed])
-        late = {"messages": 0, "message_bytes": 0}  # the API's metrics are some seconds old
+        # Ignore the API's counts, which are some seconds old.
+        late = {"messages": 0, "message_bytes": 0}
         found = (too_full(each | late, counts[each["name"]]) for each in listed)
         if texts := [each for each in found if each]:
             raise MoveError("; ".join(texts))
@@ -414,7 +425,7 @@ class Mover:
         return moved
 
     async def _set_rest_aside(self) -> None:
-        """Set aside what the source still has of queues whose first messages are at the target."""
+        """Set aside the source's remaining messages of each queue that has been partly moved."""
         listed = await self._source.api.queues(self.vhost)
         names = [each["name"] for each in listed if is_movable(each)]
         here = await self._source.counts(self.vhost, names)
@@ -437,7 +448,9 @@ class Mover:
             self.vhost, self._source, self._target, self.record.changes, prune=prune
         )
         if not there:
-            if not known:  # the broker grants access to a vhost's creator
+            # The broker grants access to a vhost's creator, so note that this must be revoked
+            # later.
+            if not known:
                 self.record.granted.add(self._target.api.url)
                 self._records.write(self.record)
             await self._grant_access(self._target)
@@ -467,12 +480,13 @@ class Mover:
         home = self._source if step == "undone" else self._target
         self._interrupted |= await _run_to_completion(self._open(step))
         if not self._interrupted:
-            with contextlib.suppress(asyncio.CancelledError):  # it only ends this wait
+            # An interrupt ends only this wait, and the clean-up still runs.
+            with contextlib.suppress(asyncio.CancelledError):
                 await self._wait_for_consumers(home)
         await _run_to_completion(self._clean_up())
 
     async def _open(self, step: Literal["done", "undone"]) -> None:
-        """Unpause the clients, at the side that holds the messages."""
+        """Unpause the vhost, so that clients continue on the side that now holds the messages."""
         await self._look_for_left()
         self._progress.step("Unpause")
         await self._unpause()
@@ -485,7 +499,7 @@ class Mover:
         self._note(step)
 
     async def _clean_up(self) -> None:
-        await self._end_guards()  # our user may lose its permissions now
+        await self._end_guards()  # do this first, because `_tidy` may revoke our user's permissions
         await self._tidy()
         self._records.write(self.record)
 
@@ -497,7 +511,8 @@ class Mover:
 
     async def _tidy(self) -> None:
         for broker in (self._source, self._target):
-            with contextlib.suppress(CipherMQError):  # harmless: the vhost has been moved
+            # The vhost has been moved, so a failure here is harmless.
+            with contextlib.suppress(CipherMQError):
                 await remove_exchanges(self.vhost, broker)
                 await remove_aside(broker, self.vhost)
                 if broker.api.url in self.record.granted:
@@ -512,7 +527,7 @@ class Mover:
     # --- clients --------------------------------------------------------------------------------
 
     async def _hold(self) -> None:
-        """Pause the vhost; return when none of its clients has a connection to either broker."""
+        """Pause the vhost, disconnect its clients, and wait until the source has noticed that."""
         if not self._held:
             self._progress.step(f"Pause vhost {self.vhost!r}")
             self._keep_file = await self._proxy.file_is_current()
@@ -530,13 +545,16 @@ class Mover:
             self._records.write(self.record)
 
     async def _save(self) -> None:
-        """Save the proxy's configuration if its file was up to date. A restarted proxy must keep
-        the vhost paused, and must not send clients to the source."""
+        """Save the proxy's configuration if its file was up to date before the move. If the proxy
+        restarts, it must remember the pause and the vhost's new target.
+        """
         if self._keep_file:
             await self._proxy.save()
 
     async def _end_sessions(self) -> None:
-        """Ask clients to disconnect, then force them. They reconnect, and the proxy holds them."""
+        """Ask clients to disconnect, and force those that don't. When they reconnect, the proxy
+        makes them wait.
+        """
         asked: set[int] = set()
         deadline = time.monotonic() + limits.MOVE_CLOSE_TIMEOUT
         while sessions := set(await self._proxy.sessions(self.vhost)):

@@ -24,12 +24,14 @@ from ciphermq.proxy.migration.examining import examine
 from ciphermq.proxy.migration.management import Json
 
 _RATE = 20_000
-"""Assumed throughput in messages a second, for the estimate. Two nodes and the move on four cores
-exceed it."""
+"""The throughput in messages a second that is assumed for estimating the pause. Two nodes and the
+move, sharing four cores, are faster than this.
+"""
 _FEW = 5
 _BRIEF = 1.0
-"""Minimum expiry time in seconds. A queue with less might expire when this process or the network
-is slow."""
+"""The shortest expiry time, in seconds, for which a queue can be kept alive. With less, the queue
+might expire when this process or the network is slow.
+"""
 
 
 class MoveOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,7 +54,7 @@ class PlannedQueue(msgspec.Struct, frozen=True, kw_only=True):
     type: str
     messages: int
     fate: str
-    """`moved`, `left behind`, or `ends` (with its connection)."""
+    """`moved`, `left behind`, or `ends` for an exclusive queue, which ends with its connection."""
 
 
 class MovePlan(msgspec.Struct, kw_only=True):
@@ -66,9 +68,9 @@ class MovePlan(msgspec.Struct, kw_only=True):
     queues: list[PlannedQueue]
     messages: int
     create: dict[str, int]
-    """Definitions that the target lacks, by kind."""
+    """The number of definitions that the target lacks, by kind."""
     delete: dict[str, int]
-    """Definitions to delete, because they exist only at the target."""
+    """The number of definitions to delete because only the target has them, by kind."""
     users: list[str]
     """Users that the target lacks. They are copied with their passwords."""
     pause_seconds: int
@@ -111,10 +113,12 @@ async def make_plan(
     changes: Changes | None = None,
     proxied: Sequence[Collection[str]] = (),
 ) -> tuple[MovePlan, Changes]:
-    """Look at both sides, and try the missing definitions at the target.
+    """Inspect both sides, and try out the missing definitions at the target. Return the plan, and
+    the changes that the definitions need.
 
-    `changes`: those of a former move between the two. `proxied`: the addresses of each of the
-    vhost's clients at the proxy. Raises MoveError, TransportError when one side can't be examined.
+    `changes` holds the changes of an earlier move between the same brokers. `proxied` has the
+    addresses of each client that the vhost has at the proxy. Raises `MoveError` or `TransportError`
+    if a side can't be inspected.
     """
     source_version, target_version = await source.identify(), await target.identify()
     if source.identity == target.identity:
@@ -173,7 +177,8 @@ async def make_plan(
             plan.problems.append(f"{text}; use --leave-behind, and bind it again afterwards")
     plan = _without(plan, changes.behind)
     if there is not None:
-        # Queues that a former move left behind at the target still have their messages.
+        # An earlier move in the opposite direction may have left queues behind at the target. They
+        # still have their messages, and are no obstacle.
         kept = changes.inverted().behind
         there.queues = {name: each for name, each in there.queues.items() if name not in kept}
         await _check_target(plan, target, there, difference, options)
@@ -181,7 +186,7 @@ async def make_plan(
 
 
 async def _counts(vhost: str, source: MoveEnd, listed: list[Json]) -> dict[str, int]:
-    """Exact counts over AMQP. That also shows whether the nodes can be reached."""
+    """Return each queue's exact message count, over AMQP. That also tests the AMQP connection."""
     if source.side.user not in await source.api.permissions(vhost):
         return {}
     return await source.counts(vhost, [queue["name"] for queue in listed if is_movable(queue)])
@@ -214,7 +219,7 @@ def _of_mirrors(names: list[str], options: MoveOptions) -> str:
 
 
 def _without(plan: MovePlan, behind: set[str]) -> MovePlan:
-    """The plan without the messages of queues that are left behind."""
+    """Return a copy of the plan in which the queues in `behind` are left behind."""
     queues = [
         msgspec.structs.replace(each, fate="left behind") if each.name in behind else each
         for each in plan.queues
@@ -226,7 +231,9 @@ def _without(plan: MovePlan, behind: set[str]) -> MovePlan:
 
 
 async def missing_users(vhost: str, source: MoveEnd, target: MoveEnd) -> list[str]:
-    """Users with permissions for the vhost at the source that don't exist at the target."""
+    """Return the users who have permissions for the vhost at the source, but don't exist at the
+    target.
+    """
     listed: list[Json] = await target.api.ask("GET", "users", columns="name")
     known = {each["name"] for each in listed}
     return sorted(set(await source.api.permissions(vhost)) - known)
@@ -235,7 +242,7 @@ async def missing_users(vhost: str, source: MoveEnd, target: MoveEnd) -> list[st
 async def _check_source(
     plan: MovePlan, source: MoveEnd, options: MoveOptions, proxied: Sequence[Collection[str]]
 ) -> None:
-    """Add the notes and problems of the source's side."""
+    """Add the notes and problems that concern the source to the plan."""
     behind = [queue for queue in plan.queues if queue.fate == "left behind"]
     for queues, why in (
         (
@@ -345,6 +352,6 @@ def _who(clients: list[Json]) -> list[str]:
 
 
 def _named(names: list[str]) -> str:
-    """The first few names, and how many more there are."""
+    """Join the first few names, and say how many more there are."""
     shown = ", ".join(names[:_FEW])
     return shown if len(names) <= _FEW else f"{shown} and {len(names) - _FEW} more"

@@ -15,7 +15,7 @@ _EVERY: Final = 2.0
 
 
 class ProgressLines:
-    """Prints a line for each step, and one every two seconds for the messages."""
+    """Prints a line for each step, and a line every two seconds while messages are being moved."""
 
     def __init__(self, out: TextIO | None = None) -> None:
         self._out = out or sys.stderr
@@ -26,7 +26,7 @@ class ProgressLines:
 
     @property
     def now(self) -> str:
-        """The step, and how many messages it has moved."""
+        """The current step, and how many messages it has moved."""
         count = f": {self._count:,} of {self._total:,} messages" if self._total else ""
         return f"{self._step}{count}{self._note and f'; {self._note}'}"
 
@@ -42,9 +42,9 @@ class ProgressLines:
         self._began = self._shown = time.monotonic()
 
     def moved(self, count: int, note: str) -> None:
-        """`count` messages have been moved; `note` may name a current problem.
+        """Record that `count` messages have been moved. `note` may describe a current problem.
 
-        Prints one line every two seconds.
+        At most one line is printed every two seconds.
         """
         self._count, self._note = count, note
         now = time.monotonic()
@@ -93,17 +93,18 @@ class ProgressBars(ProgressLines):
 
 
 def choose() -> ProgressLines:
-    """A bar on a terminal, lines elsewhere."""
+    """Return a progress bar if standard error is a terminal, and otherwise plain lines."""
     return ProgressBars() if sys.stderr.isatty() else ProgressLines()
 
 
 async def report_while(
     work: Awaitable[int], progress: ProgressLines, report: Callable[[str], Awaitable[None]]
 ) -> int:
-    """Await `work`, and meanwhile `report` its progress every two seconds, and its end.
+    """Await `work`, and return its result. Pass its progress to `report` every two seconds, and
+    once more at the end.
 
-    The work never fails because of a report: the proxy may be restarting, or be older than this
-    command.
+    A failed report never makes the work fail, because the proxy may be restarting or be too old to
+    take reports.
     """
     ended = asyncio.Event()
     result = "Stopped"

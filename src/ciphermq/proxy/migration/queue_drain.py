@@ -6,7 +6,8 @@ are duplicates afterwards, at most `limits.MOVE_PREFETCH` a queue. A killed sour
 messages whose acknowledgements it has lost.
 
 **Order.** One channel consumes the old queue and one publishes to the new: both brokers keep the
-order within a channel. The drain is the queue's only consumer, so no other requeues messages.
+order within a channel. The drain is the queue's only consumer, so no other consumer requeues
+messages.
 
 **Exchange and routing key.** A message must reach exactly this queue, whatever the target's
 bindings are, and consumers should see its original routing key. So each new queue has a fanout
@@ -16,13 +17,13 @@ move's exchange instead of the original one: nothing else changes. A shovel, Rab
 would add headers or change the routing key.
 
 **Stopping early.** After an interrupt or a refused message, the drain waits for the confirms of all
-it has published, and acknowledges those. So each message is at one side, and the next attempt
-begins with the first that is still at the source. A large message is sent alone, once all before it
-are confirmed: a target that closes the channel over its size then has no other unconfirmed message.
-That message is left at the source, like those that a full queue refuses. When the target accepts
-nothing (its disk is full), the drain waits before it consumes anything: a quorum queue counts
-redeliveries, and drops a message that has too many. Messages that were delivered regardless are set
-aside at the source.
+the messages that it has published, and acknowledges them. So each message is at one side, and the
+next attempt begins with the first message that is still at the source. A large message is sent
+alone, once all earlier ones are confirmed. If the target then closes the channel because of the
+message's size, no other message is unconfirmed. The large message is left at the source, like those
+that a full queue refuses. When the target accepts nothing (its disk is full), the drain waits
+before it consumes anything, because a quorum queue counts redeliveries, and drops a message that
+has too many. Messages that were delivered regardless are set aside at the source.
 """
 
 from __future__ import annotations
@@ -88,27 +89,31 @@ class QueueDrain:
         self._open_left = help.leave if help is not None else None
         self._published = 0
         self._waiting: deque[MovedMessage] = deque()
-        """Delivered, and not published yet."""
+        """Messages that the source has delivered, and that have not been published to the target
+        yet.
+        """
         self._unconfirmed: deque[tuple[int, MovedMessage]] = deque()
         self._confirmed: set[int] = set()
         self._refused: set[int] = set()
         self._in_flight = 0
         self._alone = False
-        """A large message is unconfirmed, and nothing else may be sent."""
+        """Whether a large message is unconfirmed, so that nothing else may be sent."""
         self._queue = MovedQueue("")
         self._key = self._exchange = b""
         self._capacity: QueueCapacity | None = None
         self._consumer = ""
         self._prefetch = 0
         self._fresh = False
-        """A first-time delivery has arrived, so no redelivered messages follow."""
+        """Whether a message has arrived that is not a redelivery. No redeliveries follow after
+        that.
+        """
         self._oversized = False
-        """The target has closed its connection over a message that is too large."""
+        """Whether the target has closed the channel because a message was too large."""
         self._progress = Drained()
         self._failure: Exception | None = None
         self._question: asyncio.Future[tuple[int, int]] | None = None
         self._urgent = asyncio.Event()
-        """The drain has failed, or the target has refused something."""
+        """Set when the drain fails, or the target refuses a message."""
         self._moved = asyncio.Event()
         self._settling = False
         source.on_message = self._on_message
@@ -123,7 +128,7 @@ class QueueDrain:
         target.on_read = self._after_confirms
 
     async def prepare(self) -> None:
-        """Set the prefetch count at the source, and select confirms at the target."""
+        """Set the prefetch count at the source, and enable publisher confirms at the target."""
         await self._ask_for(limits.MOVE_PREFETCH)
         await self._target.call(spec.Confirm.Select(), spec.Confirm.SelectOk)
 
@@ -135,8 +140,8 @@ class QueueDrain:
     async def run(self, queue: MovedQueue, progress: Drained) -> None:
         """Move all messages of `queue` until it is empty; count them in `progress`.
 
-        Raises MoveError, TransportError: then some messages may be in both queues, but none is
-        lost.
+        Raises `MoveError` or `TransportError`. Some messages may then be in both queues, but none
+        is lost.
         """
         try:
             await self._run(queue, progress)
@@ -144,7 +149,7 @@ class QueueDrain:
             await self._stop()
             raise
         except CipherMQError as error:
-            # When one connection fails, the other's error is only a consequence.
+            # Report the first failure. An error on the other connection is only a consequence.
             reason = self._failure or error
             await self._stop()
             raise reason from None
@@ -166,7 +171,8 @@ class QueueDrain:
                 await self._help.release(name, self._source)
                 self._source.on_message = self._on_message
             await self._take_all(queue)
-        # Cancelling took a round trip after the last acknowledgement, so the broker has read that.
+        # Cancelling the consumer took a round trip after the last acknowledgement, so the source
+        # has read that acknowledgement.
         if queue.wrap != "on":
             await self._target.call(
                 methods.AmqpDeleteExchange(exchange=exchange_for(name)), spec.Exchange.DeleteOk
@@ -175,10 +181,13 @@ class QueueDrain:
     async def _take_all(self, queue: MovedQueue) -> None:
         """Consume until the queue is empty.
 
-        A quorum queue delivers requeued messages first, and drops those that are requeued too
-        often. If the move is killed, they are requeued: so only a few are prefetched.
+        A quorum queue delivers requeued messages first, and drops a message that is requeued too
+        often. Killing the move would requeue all prefetched messages once more. So prefetch only a
+        few until the redeliveries are through.
         """
-        most = 0 if queue.left else limits.MOVE_PREFETCH  # refused ones stay unacknowledged
+        # When retrying, refused messages stay unacknowledged, so the prefetch count must be
+        # unlimited.
+        most = 0 if queue.left else limits.MOVE_PREFETCH
         await self._consume(queue, _FEW if queue.counts_returns else most)
         if queue.counts_returns and not queue.strict:
             await self._until_empty(queue.name, or_fresh=True)
@@ -199,8 +208,9 @@ class QueueDrain:
         await self._source.call(cancel, spec.Basic.CancelOk)
 
     async def _until_taken(self) -> None:
-        """Wait until the target accepts messages. Publish two that match no queue: a blocked broker
-        still accepts the first message of a connection."""
+        """Wait until the target accepts messages, by publishing two probes that match no queue. One
+        probe is not enough, because a blocked broker still accepts a connection's first message.
+        """
         for _ in range(2):
             probe = empty()
             self._published += 1
@@ -214,7 +224,9 @@ class QueueDrain:
 
     @contextlib.asynccontextmanager
     async def _capacity_for(self, count: int) -> AsyncIterator[None]:
-        """Free capacity for `count` messages in a queue that refuses publishes above its limit."""
+        """If the target's queue would refuse some of `count` messages, keep freeing capacity in it
+        while this context is active.
+        """
         queue = self._queue
         cramped = queue.capacity_bytes is not None or (
             queue.capacity is not None and count > queue.capacity
@@ -233,8 +245,10 @@ class QueueDrain:
                 self._capacity = None
 
     async def _until_empty(self, name: str, *, or_fresh: bool = False) -> None:
-        """Wait until no message is ready or in flight in two successive checks: some queue types
-        update their counts late."""
+        """Wait until two checks in a row find no message ready or in flight. One check is not
+        enough, because some queue types update their counts late. With `or_fresh`, also stop at the
+        first message that is not a redelivery.
+        """
         empty_looks = 0
         while empty_looks < 2 and self._failure is None and not (or_fresh and self._fresh):
             self._moved.clear()
@@ -249,9 +263,9 @@ class QueueDrain:
     async def _ready(self, name: str) -> int:
         """Return how many messages are ready at the source.
 
-        If the caller is cancelled, the request stays pending and `_stop` waits for its answer. The
-        answer can't arrive while reading from the source is paused, so refused messages are cleared
-        meanwhile, which resumes reading.
+        If the caller is cancelled, the request stays pending and `_stop` deals with it. The answer
+        can't arrive while reading from the source is paused. So this method also clears refused
+        messages while it waits, which resumes reading.
         """
         self._question = asyncio.ensure_future(self._source.messages(name))
         while self._failure is None and not self._question.done():
@@ -278,9 +292,10 @@ class QueueDrain:
         )
 
     async def _leave(self) -> None:
-        """Leave refused messages at the source, and continue with those after them."""
+        """Leave the refused messages at the source, and continue with the following messages."""
         if self._help is None or self._open_left is None:
-            return  # the refusal has ended the drain
+            # Messages can't be left at the source, so the refusal has already ended the drain.
+            return
         name, stays = self._queue.name, self._queue.left
         rest = [each for number, each in self._unconfirmed if number not in self._confirmed]
         if not stays:
@@ -324,7 +339,9 @@ class QueueDrain:
             self._question.cancel()
 
     async def _settle(self) -> None:
-        """Wait for the confirms of all published messages; briefly if the target is blocked."""
+        """Wait for the confirms of all published messages. Give up early if the target is
+        blocked.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + limits.MOVE_CLOSE_TIMEOUT
         moved = loop.time()
@@ -405,7 +422,9 @@ class QueueDrain:
             self._publish(message)
 
     def _may_sign(self, message: MovedMessage) -> bool:
-        """Whether the target accepts the message's user id from our user; if not, stop."""
+        """Return whether our user may publish a message with this user id at the target. If not,
+        end the drain.
+        """
         user = None if self._queue.wrap == "on" else message.user_id
         if user is None or self._impersonator or user == self._target.address.user:
             return True
@@ -459,7 +478,9 @@ class QueueDrain:
         )
 
     def _after_confirms(self) -> None:
-        """Acknowledge the confirmed messages in order, with one method for all of them."""
+        """Acknowledge at the source the oldest messages that the target has confirmed, normally
+        with a single Ack.
+        """
         last = 0
         while self._unconfirmed and self._unconfirmed[0][0] in self._confirmed:
             number, message = self._unconfirmed.popleft()
@@ -467,7 +488,8 @@ class QueueDrain:
             if not message.tag:
                 continue
             last = message.tag
-            if self._queue.left:  # earlier ones may stay unacknowledged
+            # Earlier messages that were refused again must stay unacknowledged.
+            if self._queue.left:
                 self._source.acknowledge(last, multiple=False)
             self._in_flight -= len(message.frames)
             self._progress.moved += 1
@@ -489,7 +511,9 @@ class QueueDrain:
         self._target.abort()
 
     def _target_failed(self, error: Exception) -> None:
-        """Stop, but keep the source's connection, so that acknowledgements in flight arrive."""
+        """Handle a failure of the target's connection. The source's connection stays open, so that
+        acknowledgements in flight arrive.
+        """
         if self._alone and self._target.reply == _TOO_LARGE:
             if self._may_leave:
                 self._oversized = True
@@ -504,7 +528,7 @@ class QueueDrain:
         self._end(error)
 
     def _end(self, error: Exception) -> None:
-        """Publish nothing more; the first error is the reason."""
+        """Stop publishing because of `error`. Only the first error is kept."""
         if self._failure is None:
             self._failure = error
         self._moved.set()

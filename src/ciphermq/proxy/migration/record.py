@@ -32,7 +32,7 @@ IN_PROGRESS: Final = frozenset({"draining", "returning", "remapped"})
 FINISHED: Final = frozenset({"done", "undone"})
 _VERSION: Final = 1
 _LONGEST: Final = 250
-"""A file name has up to 255 bytes with its suffix."""
+"""The maximum length of a record's file name, leaving room for the suffix within 255 bytes."""
 
 
 class Side(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,7 +43,7 @@ class Side(msgspec.Struct, frozen=True, kw_only=True):
     management: str
     user: str
     addresses: tuple[tuple[str, int, bool], ...] = ()
-    """Host, port, whether with TLS; the first that answers is used."""
+    """Each node's host, port, and whether it uses TLS. The first node that answers is used."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
@@ -63,10 +63,10 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     """Definitions that are changed for the target, because it refuses the source's."""
 
     left: bool = False
-    """One side has refused messages, and the other still holds them."""
+    """Whether one side has refused messages, which the other side still holds."""
 
     held: bool = False
-    """The vhost is paused in the proxy."""
+    """Whether the move has paused the vhost in the proxy."""
 
     expiring: Json = msgspec.field(default_factory=dict)
     """The source's definitions of queues that expire when unused. An interrupted move has to
@@ -75,7 +75,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     """The expiring queues that had a consumer and would expire soon without one."""
 
     back: bool = False
-    """This move reverses an earlier, completed one."""
+    """Whether this move reverses an earlier, completed one."""
 
     @property
     def in_progress(self) -> bool:
@@ -115,7 +115,9 @@ class MoveRecordStore:
 
     @contextmanager
     def claimed(self) -> Iterator[None]:
-        """Lock the vhost against other processes that move it. The kernel unlocks it if we die."""
+        """Take a file lock, so that no other process moves this vhost. The kernel releases the lock
+        if this process dies.
+        """
         self.path.parent.mkdir(parents=True, exist_ok=True)
         with self.path.with_suffix(".lock").open("a") as lock:
             try:
@@ -155,6 +157,6 @@ class MoveRecordStore:
 
 
 def default_directory() -> Path:
-    """The default directory for records, in the user's state directory."""
+    """Return the default directory for records, which is in the user's state directory."""
     state = os.environ.get("XDG_STATE_HOME")
     return (Path(state) if state else Path.home() / ".local" / "state") / "ciphermq" / "moves"

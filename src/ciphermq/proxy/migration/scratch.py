@@ -19,7 +19,8 @@ NO_QUEUE: Final = _PREFIX.encode()
 async def scratch(broker: MoveEnd, vhost: str, like: Json) -> AsyncIterator[str]:
     """Create a scratch virtual host with the settings of `like`, and delete it afterwards."""
     name = temporary_name(_PREFIX, vhost)
-    await broker.api.ask("DELETE", "vhosts", name)  # an earlier run may have been killed
+    # An earlier run that was killed may have left it behind.
+    await broker.api.ask("DELETE", "vhosts", name)
     await broker.api.make_vhost(name, like)
     try:
         await broker.grant_access(name)

@@ -52,13 +52,15 @@ class _Work:
     """The vhost that messages are published to."""
     guard: KeepAliveConsumers = field(default_factory=KeepAliveConsumers)
     live: bool = False
-    """Clients consume from the target's queues meanwhile."""
+    """Whether clients consume from the target's queues during the drain."""
     done: list[tuple[Json, Drained]] = field(default_factory=list)
     links: list[AmqpClient] = field(default_factory=list)
     begun: asyncio.Event = field(default_factory=asyncio.Event)
-    """The first worker has its connections: others may use the remaining ones."""
+    """Set when the first worker has its connections. The other workers wait for that, because a
+    connection limit may allow only one worker.
+    """
     opening: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Only one worker at a time makes the virtual host for messages set aside at the source."""
+    """Keeps two workers from creating a temporary virtual host at the same time."""
 
     @property
     def moved(self) -> int:
@@ -79,12 +81,12 @@ async def drain_vhost(
     guard: KeepAliveConsumers | None = None,
     behind: Container[str] = (),
 ) -> int:
-    """Move all messages that can be moved, except those of the queues in `behind`; return how many.
+    """Move all movable messages, except those in the queues `behind`. Return their number.
 
     No client may be connected to the vhost. Messages that appear at the source meanwhile (expired
-    ones that are dead-lettered into another queue) are moved, too. Raises MoveError,
-    TransportError; MoveError also when the target has fewer messages afterwards than were published
-    there.
+    ones that are dead-lettered into another queue) are moved, too. Raises `MoveError` or
+    `TransportError`. It is also a `MoveError` if the target ends up with fewer messages than were
+    published to it.
     """
     guard = guard or KeepAliveConsumers()
     # Messages that an earlier attempt has set aside come before the others of their queue.
@@ -99,8 +101,9 @@ async def drain_vhost(
         full = [each for each in queues if counts[each["name"]] or each["name"] in guard.holding]
         if not full:
             return moved
-        # Auto-delete queues first, since they last only as long as our consumer. Then the fullest:
-        # it takes longest, and the others are drained beside it.
+        # Begin with auto-delete queues, which exist only as long as our keep-alive consumer does.
+        # Then take the fullest queue, because it takes longest and the others can be drained in
+        # parallel.
         full.sort(key=lambda queue: (not queue["auto_delete"], -counts[queue["name"]]))
         there = {each["name"]: each for each in await target.api.queues(vhost)}
         todo = deque(
@@ -119,8 +122,10 @@ async def drain_vhost(
 async def take_back(
     vhost: str, source: MoveEnd, target: MoveEnd, progress: ProgressLines, place: str = ASIDE
 ) -> int:
-    """Put messages that are set aside at the source back into their queues, at the target or at the
-    source itself; return how many. `place`: `KEPT` for expiring queues, between two attempts."""
+    """Move the messages that are set aside at `source` into their queues at `target`, which may be
+    the same broker. Return their number. `place` is `ASIDE`, or `KEPT` for the messages that
+    expiring queues had received before an interruption.
+    """
     moved = 0
     while waiting := await count_temporary(source, place, vhost):
         known = {each["name"]: each for each in await target.api.queues(vhost)}
@@ -136,9 +141,10 @@ async def take_back(
 async def take_left(
     vhost: str, source: MoveEnd, target: MoveEnd, progress: ProgressLines, *, live: bool = False
 ) -> int:
-    """Move messages that were left at the source into their queues, at the target or at the source
-    itself; return how many. Any that are refused again stay. `live`: clients use the queues
-    meanwhile."""
+    """Move the refused messages that were left at `source` into their queues at `target`, which may
+    be the same broker. Return their number. Messages that are refused again stay where they are.
+    Pass `live` if clients are using the queues.
+    """
     waiting = await count_temporary(source, LEFT, vhost)
     if not waiting:
         return 0
@@ -160,8 +166,9 @@ async def set_aside(
     guard: KeepAliveConsumers,
     place: str = ASIDE,
 ) -> int:
-    """Set all messages of these queues aside; return how many. `names`: counts by queue. `place`:
-    `KEPT` between two attempts, since the queues expire."""
+    """Move all messages of these queues to the temporary virtual host `place`, and return their
+    number. `names` maps each queue to its message count.
+    """
     todo = deque(
         (each, _as_drained(each, guard, aside=True))
         for each in await source.api.queues(vhost)
@@ -201,7 +208,9 @@ async def _move(work: _Work, total: int, progress: ProgressLines) -> int:
 
 
 def _first(error: BaseException) -> BaseException:
-    """The group's first error: when one queue fails, the other workers are only cancelled."""
+    """Return the first error in an exception group. When one queue fails, the other workers are
+    merely cancelled.
+    """
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
@@ -214,7 +223,7 @@ async def _show(work: _Work, progress: ProgressLines) -> None:
 
 
 async def _worker(work: _Work, *, first: bool) -> None:
-    """Drain one queue after another over two connections of its own."""
+    """Drain queues from `work.todo`, one after another, over this worker's own two connections."""
     if not first:
         await work.begun.wait()
     try:
@@ -222,7 +231,7 @@ async def _worker(work: _Work, *, first: bool) -> None:
     except MoveError as error:
         if first or not _is_full(error):
             raise
-        return  # the other workers use all connections that are allowed
+        return  # the connection limit is reached, so leave the queues to the other workers
     work.links.append(target)
     try:
         try:
@@ -290,8 +299,11 @@ def _as_drained(
     *,
     aside: bool = False,
 ) -> MovedQueue:
-    """Describe a queue for the drain. Exclusive consumers are impossible on quorum queues and on
-    queues with a single active consumer, and an auto-delete queue has a keep-alive consumer."""
+    """Describe a queue for the drain.
+
+    The drain consumes exclusively where it can. That is impossible on a quorum queue, on a queue
+    with a single active consumer, and on an auto-delete queue, which has a keep-alive consumer.
+    """
     single = (queue.get("arguments") or {}).get("x-single-active-consumer")
     alone = queue["type"] == "classic" and not single and not queue["auto_delete"]
     return MovedQueue(
@@ -316,7 +328,8 @@ def _from_aside(
     return MovedQueue(
         name,
         wrap="off",
-        # Don't fetch messages to free capacity: clients are consuming, and must see them in order.
+        # If clients are consuming, don't fetch messages to free capacity: the clients must get them
+        # in order.
         capacity=None if live else _capacity(queue),
         capacity_bytes=None if live else _capacity(queue, _BYTES),
         quorum_there=_is_quorum(queue),
@@ -326,8 +339,9 @@ def _from_aside(
 
 
 def _capacity(queue: Json, bound: str = "max-length") -> int | None:
-    """Return the limit of a queue that refuses publishes when full, so that capacity must be freed
-    in it. None if there is no such limit, or the queue drops requeued messages."""
+    """Return the queue's length limit if the drain has to free capacity in it. Return None if the
+    queue never refuses publishes, or if it drops requeued messages.
+    """
     return length_limit(queue, bound) if keeps_requeued(queue) else None
 
 
@@ -340,8 +354,9 @@ def _refuses(queue: Json) -> bool:
 
 
 async def _verify(work: _Work) -> None:
-    """Check that the target has what was published there. A queue may have fewer messages only
-    where they expire or overflow."""
+    """Check that each queue at the target holds all the messages that were published to it. Only a
+    queue whose messages expire or overflow may have fewer.
+    """
     try:
         async with asyncio.timeout(_LATE * 2):
             await _count(work)

@@ -1,9 +1,10 @@
 """The proxy's statistics: counters, and snapshots of them.
 
 A worker sums its sessions overall, by virtual host, by backend and by source (the client's
-machine). A `StatTotals` has monotonic counters, and two gauges. The supervisor adds up the workers'
-totals and takes the difference over a second, which is a `Snapshot`. The members' names and order
-are amqpprox's, so programs that read its statistics can read these.
+machine). A `StatTotals` holds these sums: counters that only grow, and two gauges. The supervisor
+adds up the workers' totals and takes the difference over a second, which is a `Snapshot`. The
+metrics have the same names and order as in amqpprox, so programs that read amqpprox's statistics
+can read ours.
 
 "Received" counts traffic from clients, and "sent" traffic from brokers.
 """
@@ -18,8 +19,9 @@ import msgspec
 from ciphermq.proxy import limits
 
 Ending = Literal["graceful", "broker", "client", "limited", "denied", "failed"]
-"""How a session ended: with a Close, by the loss of the broker or of the client, or before it was
-open: over a limit, denied, or failed in another way."""
+"""How a session ended. An open session ends with a Close (graceful), or by losing its broker or its
+client. A session that never opened was over a limit, was denied, or failed in another way.
+"""
 
 OTHERS: Final = "others"
 """Sources beyond `limits.PROXY_SOURCES` are counted together under this name."""
@@ -48,7 +50,8 @@ class Counts(msgspec.Struct, array_like=True):
     """Milliseconds in which clients did not accept what their brokers had sent."""
 
     def add(self, other: Counts) -> None:
-        # This runs for every session that ends, and a loop over the names takes twice as long.
+        # This runs for every session that ends, so it is spelt out: a loop would take twice as
+        # long.
         self.paused += other.paused
         self.active += other.active
         self.denied += other.denied
@@ -67,18 +70,18 @@ class Counts(msgspec.Struct, array_like=True):
         self.waited_sent += other.waited_sent
 
     def since(self, before: Counts) -> Counts:
-        """The totals' growth since `before`, with the current gauges."""
+        """Return how much each counter has grown since `before`, with the current gauges."""
         grown = [getattr(self, name) - getattr(before, name) for name in FIELDS[GAUGES:]]
         return Counts(self.paused, self.active, *grown)
 
     def members(self) -> dict[str, int]:
-        """The numbers under amqpprox's names, in its order."""
+        """Return the values under the names that amqpprox uses, and in its order."""
         return {member: getattr(self, name) for member, name in MEMBERS.items()}
 
 
 FIELDS: Final = Counts.__struct_fields__
 GAUGES: Final = 2
-"""How many of the first `FIELDS` are gauges."""
+"""The number of gauges at the start of `FIELDS`. The remaining fields are counters."""
 
 MEMBERS: Final[Mapping[str, str]] = {
     "pausedConnectionCount": "paused",
@@ -114,7 +117,9 @@ class ProcessUsage(msgspec.Struct, array_like=True):
 
 
 class StatKeys(msgspec.Struct, frozen=True):
-    """The groups that a session counts in, besides all sessions; an empty name is no group."""
+    """The groups in which a session is counted, besides the overall total. An empty name means that
+    the session is in no group of that kind.
+    """
 
     vhost: str
     name: str
@@ -125,8 +130,11 @@ class StatKeys(msgspec.Struct, frozen=True):
 
 
 class StatTotals(msgspec.Struct):
-    """The totals of all sessions, and by name. `named` is by a backend's name in the configuration,
-    `backends` by its ``ADDRESS_PORT`` (statsd reserves the colon)."""
+    """The counts of all sessions, overall and by group.
+
+    `named` groups them by the backend's name in the configuration, and `backends` by its
+    ``ADDRESS_PORT`` (with an underscore, because statsd reserves the colon).
+    """
 
     overall: Counts = msgspec.field(default_factory=Counts)
     vhosts: dict[str, Counts] = {}
@@ -137,8 +145,8 @@ class StatTotals(msgspec.Struct):
     def count(self, counts: Counts, lines: StatKeys) -> None:
         """Add counts to every group of a session.
 
-        Clients choose sources and, where there is a default farm, virtual hosts, so the number of
-        both is limited.
+        Clients can create new sources and, if there is a default farm, new virtual hosts. So the
+        number of groups of both kinds is limited.
         """
         self.overall.add(counts)
         source, vhost = lines.source, lines.vhost
@@ -166,7 +174,7 @@ class StatTotals(msgspec.Struct):
         return StatTotals(self.overall.since(before.overall), *grown)
 
     def without_gauges(self) -> StatTotals:
-        """Return the counters with the gauges at zero: what remains of a worker that has died."""
+        """Return a copy with the gauges set to zero, for keeping the counters of a dead worker."""
         left = self.since(StatTotals())
         left.overall.paused = left.overall.active = 0
         for group in GROUPS:
@@ -196,6 +204,6 @@ class Snapshot(msgspec.Struct):
     cpu_system: float
     rss_kb: int
     spilled: int
-    """Sessions with buffered bytes, because one side doesn't accept them."""
+    """The number of sessions that have bytes buffered because a peer is not accepting them."""
     pools: Mapping[int, tuple[int, int]]
     """The current and the peak number of buffers, by buffer size."""

@@ -12,7 +12,7 @@ Show = Callable[[Snapshot], str]
 
 
 def show(shape: str, what: str) -> Show | None:
-    """The formatter for ``STAT LISTEN shape what``; None when these are invalid.
+    """Return the formatter for ``STAT LISTEN shape what``, or None if either word is invalid.
 
     `what` is ``all``, ``all-except-per-source``, ``overall``, ``process``, ``bufferpool`` or
     ``vhost=``, ``backend=`` or ``source=`` and a name (for a backend its address and port, joined
@@ -142,12 +142,12 @@ class _Human:
             "Backends:",
             *cls.lines(tally.backends),
         ]
-        # A blank line separates the seconds.
+        # A blank line separates one snapshot from the next.
         return "\n".join(parts) + "\n\n"
 
 
 def _bytes(count: int) -> str:
-    """A number of bytes in the largest unit that fits, with six digits at most."""
+    """Format a number of bytes in the largest unit that fits, with six digits at most."""
     size = float(count)
     for unit in ("B", "KB", "MB"):
         if size < KIB:

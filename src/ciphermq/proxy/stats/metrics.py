@@ -96,7 +96,7 @@ _PATHS: Final = "GET /, /metrics, /health/live or /health/ready"
 
 
 def page(status: ProxyStatus) -> bytes:
-    """The whole page, in Prometheus' text format."""
+    """Return the metrics page in Prometheus' text format."""
     return render(PREFIX, FAMILIES, dict(_values(status)))
 
 
@@ -178,8 +178,9 @@ class MetricsPage:
         audit: AuditTrail | None = None,
         page: ProxyPage | None = None,
     ) -> None:
-        """Refusals are recorded in `audit`. `page` is the operators' page, which shares the
-        address."""
+        """Create the server. Refused requests are recorded in `audit`. `page` is the operators'
+        page, which is served at the same address.
+        """
         self.destination = destination
         self._status = status
         self._page = page
@@ -199,7 +200,9 @@ class MetricsPage:
 
     @property
     def port(self) -> int:
-        """Where it listens: the destination's port, or the one the system chose for port 0."""
+        """The port that the server listens on. If the destination's port is 0, the system chose
+        it.
+        """
         return self._server.port
 
     async def close(self) -> None:

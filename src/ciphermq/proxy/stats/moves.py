@@ -1,4 +1,4 @@
-"""The progress of moves of virtual hosts, each of which runs in a process of its own."""
+"""Progress reports from `vhost move`, which runs in a separate process for each virtual host."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ class MoveReports:
         self._reports: dict[str, MoveReport] = {}
 
     def add(self, vhost: str, progress: str) -> None:
-        """Store a report."""
+        """Store a move's latest report. If there are too many reports, drop the oldest."""
         self._reports.pop(vhost, None)
         self._reports[vhost] = MoveReport(vhost, progress, clock.now_ms())
         if len(self._reports) > limits.HTTP_ROWS:
             del self._reports[next(iter(self._reports))]
 
     def latest(self) -> list[MoveReport]:
-        """All reports, the newest first."""
+        """Return all reports, the newest first."""
         return list(reversed(self._reports.values()))

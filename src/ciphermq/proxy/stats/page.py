@@ -1,6 +1,6 @@
 """The proxy's page for operators: overview, virtual hosts, farms and backends, sessions, moves.
 
-It changes nothing, so it has no login: the control commands are for changes.
+The page is read-only, so it has no login. Changes are made with control commands.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class ProxyPage:
         await self._history.stop()
 
     async def answer(self, request: Request) -> Response:
-        """Answer a browser's request; raises a `Refusal`."""
+        """Answer a browser's request. Raises `Refusal` if the request is refused."""
         return await self._site.answer(request)
 
     async def _look(self) -> Mapping[str, float]:
@@ -216,7 +216,7 @@ class ProxyPage:
 
 
 def _traffic(counts: Counts | None) -> list[int]:
-    """The values of `_TRAFFIC`."""
+    """Return the values for the columns in `_TRAFFIC`."""
     counts = counts or _NO_COUNTS
     lost = counts.broker + counts.client + counts.failed
     return [counts.active, counts.bytes_received, counts.bytes_sent, lost]
@@ -232,7 +232,7 @@ def _farm(farm: Farm, down: set[str]) -> list[str]:
 
 
 def _state(name: str, health: Mapping[str, Mapping[str, object]]) -> str:
-    """Whether a backend is up, and if not, the last failure without the backend's name."""
+    """Return "up", or "down" with the backend's last error, from which its name is removed."""
     known = health.get(name)
     if known is None or known["state"] == "healthy":
         return "up"

@@ -70,7 +70,9 @@ class Sampler:
         self._ticker: asyncio.Task[None] | None = None
 
     def lost(self, worker: int) -> None:
-        """Retire the counters in the last report of a worker that has died."""
+        """Keep the counters from the last report of a worker that has died, so that totals don't
+        fall.
+        """
         self._deaths[worker] += 1
         report = self._last.pop(worker, None)
         if report is not None:
@@ -90,9 +92,9 @@ class Sampler:
         pools: dict[int, tuple[int, int]] = {}
         for number, report in enumerate(reports):
             if report is None or self._deaths[number] != deaths[number]:
-                # The worker has died, possibly during this poll. Count its last report until `lost`
-                # retires it: monitoring would take a falling counter for a restart, and its
-                # recovery for traffic.
+                # The worker has died, possibly during this poll. Keep counting its last report
+                # until `lost` takes that over. Otherwise the counters would fall and rise again,
+                # which monitoring would read as a restart followed by traffic.
                 if (last := self._last.get(number)) is not None:
                     tally.add(last.tally.without_gauges())
                     process.add(ProcessUsage(last.process.user, last.process.system))

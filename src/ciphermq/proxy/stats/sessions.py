@@ -18,7 +18,7 @@ class SessionTotals:
 
     def __init__(self, configuration: Configuration, hostnames: Hostnames) -> None:
         self.configuration = configuration
-        """The worker updates this at each change."""
+        """The current configuration. The worker replaces it after each change."""
         self._hostnames = hostnames
         self._ended = StatTotals()
         self._recent: dict[StatKeys, Counts] = {}
@@ -43,8 +43,9 @@ class SessionTotals:
         together: dict[StatKeys, Counts] = {}
         for session in sessions:
             keys = self._keys(session)
-            # Only the gauges count before a session is admitted: its keys will change, and
-            # monitoring takes a falling counter for a restart.
+            # Until a session is admitted, count it only in the gauges. Its keys will still change,
+            # which would make the counters of its first group fall, and monitoring reads a falling
+            # counter as a restart.
             counts = Counts(paused=int(session.paused), active=1)
             if session.counted is not None:
                 counts = _counts(session)
@@ -57,8 +58,11 @@ class SessionTotals:
         return totals
 
     def _settle(self) -> None:
-        """Add recent sessions to the totals. Most of them share their keys, so adding them up first
-        saves five sums for each."""
+        """Add the recently ended sessions to the totals.
+
+        Each addition updates up to five groups. Most sessions share their keys, so it is cheaper to
+        sum them in `_recent` first.
+        """
         for keys, counts in self._recent.items():
             self._ended.count(counts, keys)
         self._recent.clear()

@@ -32,8 +32,9 @@ _log = get_logger("proxy.statsd")
 
 
 def datagrams(snapshot: Snapshot, *, per_source: bool) -> Iterator[bytes]:
-    """A snapshot as statsd's lines, such as
-    ``amqpprox.pausedConnectionCount,rmqEndpointType=overall:0|g``."""
+    """Yield a snapshot as statsd lines, such as
+    ``amqpprox.pausedConnectionCount,rmqEndpointType=overall:0|g``.
+    """
     tally = snapshot.tally
     yield from _lines(tally.overall, "rmqEndpointType=overall")
     percents = {
@@ -66,7 +67,7 @@ def _lines(counts: Counts, tags: str) -> Iterator[bytes]:
         ("sendLatency", counts.waited_sent, counts.packets_sent),
         ("receiveLatency", counts.waited_received, counts.packets_received),
     ):
-        if packets:  # milliseconds a packet, on average
+        if packets:  # the average delay of a packet, in milliseconds
             yield f"amqpprox.{member},{tags}:{waited / packets:.6f}|d".encode()
 
 
@@ -151,7 +152,7 @@ class StatsdSender:
             self.lost += 1
 
     def _say(self, trouble: str, place: str) -> None:
-        """Log a failure when it begins and when it ends, not every second."""
+        """Log when sending begins to fail and when it works again, instead of every second."""
         if trouble and not self._trouble:
             _log.warning("statistics can't be sent", to=place, reason=trouble)
         elif self._trouble and not trouble:
