@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 from ciphermq.client.database import failures
 from ciphermq.errors import UsageError
 from ciphermq.service.borrowed import BorrowedConnection
+from ciphermq.service.call_slots import CallSlots
 from ciphermq.service.enclosing import EnclosingTransaction
 from ciphermq.service.orm.sessions import in_greenlet
 from ciphermq.service.orm.sources import AlchemySource
@@ -44,6 +45,7 @@ class AiosqliteDatabase:
     """The part of `ServiceDatabase` that an `InlineBroker` uses."""
 
     def __init__(self, source: AlchemySource) -> None:
+        self.call_slots = CallSlots()
         self._source = source
         self._warned: set[str] = set()
 
