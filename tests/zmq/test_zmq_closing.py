@@ -332,3 +332,17 @@ def test_a_router_that_closes_acknowledges_no_unread_message(certificates, deale
         until(lambda: router._machine.inbox, "the message has not come")
     alice.close(SOON)
     assert logged_counts(caplog.text) == [1]
+
+
+def test_a_router_that_closes_logs_what_it_has_read_ahead(certificates, dealer, caplog):
+    with TlsRouter(server(certificates)) as router:
+        router.bind(address := nobody())
+        alice = dealer(address)
+        for message in MESSAGES:
+            alice.send(message)
+        until(lambda: len(router._machine.inbox) == len(MESSAGES), "the messages have not come")
+        router.recv()
+        alice.close(SOON)
+        assert not caplog.messages
+    router.close()
+    assert re.findall(r"not received.*messages=(\d+)", caplog.text) == [str(len(MESSAGES) - 1)]

@@ -22,6 +22,7 @@ from typing import Any, Final, Self, TypeVar
 import zmq
 from ciphermq._common import limits
 from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.errors import CipherMQError, ConnectionLost, WaitTimeout
 from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.blocks import Parts
@@ -37,6 +38,8 @@ from ciphermq.zmq.sockets.sessions import (
     socket_type,
 )
 from ciphermq.zmq.sockets.socket_io import DealerIO, End, size_buffer
+
+_log = get_logger("net.zmq")
 
 _RETRY: Final = 0.01
 """Seconds between attempts to send while ZeroMQ's queue is full and a thread waits for a message,
@@ -573,6 +576,8 @@ class TlsRouter(RouterSessions, BlockingSocket):
         bounds: SessionLimits | None = None,
     ) -> None:
         self._set_up(tls, bare=bare, on_end=on_end, times=times, bounds=bounds)
+        self._unreceived_at_close = 0
+        """The number of messages that a close has dropped from `_inbox`, until they are logged."""
         super().__init__(zmq.ROUTER, context, self._io)
         self._inbox: deque[tuple[Peer, Parts]] = deque()
         """Messages for the application. Later ones wait in the machine's inbox."""
@@ -746,5 +751,17 @@ class TlsRouter(RouterSessions, BlockingSocket):
         return len(self._machine.inbox) < zmq_limits.ZMQ_INBOX
 
     def _forget_all(self) -> None:
+        self._unreceived_at_close = len(self._inbox)
         self._inbox.clear()
         self._machine.inbox.clear()
+
+    def _finish_close(self) -> None:
+        # The router acknowledges the messages in `_inbox` before the application receives them. So
+        # their senders can't report the loss.
+        unreceived, self._unreceived_at_close = self._unreceived_at_close, 0
+        if unreceived:
+            _log.warning(
+                "a router was closed with messages that the application had not received",
+                messages=unreceived,
+            )
+        super()._finish_close()
