@@ -204,6 +204,13 @@ groups:
         annotations:
           summary: "The proxy at {{ $labels.instance }} can't open messages of {{ $labels.queue }}"
           action: "They are in the queue for refused messages, each with its reason."
+      - alert: CipherMQProxySealingExpires
+        expr: ciphermq_proxy_sealing_expiring == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Sealing at {{ $labels.instance }} stops when the {{ $labels.what }} of {{ $labels.name }} expires"
+          action: "The proxy's log has the date and the remedy, often `ciphermq keys export`."
       - alert: CipherMQProxyWorkersRefuse
         expr: ciphermq_proxy_workers_accepting < ciphermq_proxy_workers
         for: 5m

@@ -241,6 +241,10 @@ tests:
         values: 0+9x60
       - series: ciphermq_proxy_opened_messages_total{instance="a", queue="r", result="not-sealed"}
         values: _x30 1x30
+      - series: ciphermq_proxy_sealing_expiring{instance="a", what="key_record", name="billing"}
+        values: 1x60
+      - series: ciphermq_proxy_sealing_expiring{instance="a", what="certificate", name="shop"}
+        values: 0x60
       - series: ciphermq_proxy_workers{instance="a"}
         values: 4x60
       - series: ciphermq_proxy_workers_accepting{instance="a"}
@@ -254,6 +258,7 @@ tests:
           - {labels: '{alertname="CipherMQProxyDown"}', value: 1}
           - {labels: '{alertname="CipherMQProxyBackendDown", backend="rabbit1"}', value: 1}
           - {labels: '{alertname="CipherMQProxyRefusesMessages"}', value: 1}
+          - {labels: '{alertname="CipherMQProxySealingExpires"}', value: 1}
           - {labels: '{alertname="CipherMQProxyWorkersRefuse"}', value: 1}
           - {labels: '{alertname="CipherMQProxyWorkerDied"}', value: 1}
 
