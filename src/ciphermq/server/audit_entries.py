@@ -115,7 +115,7 @@ def record_request(
 
 
 def _is_own_payload(client: str, frame: Request) -> bool:
-    """Whether a client makes or deletes the queue for the chunks of its own payload."""
+    """Whether a request declares or deletes the chunk queue of the client's own payload."""
     if isinstance(frame, Declare):
         name = str((frame.queue or {}).get("name"))
     else:

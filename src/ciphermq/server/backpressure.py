@@ -17,7 +17,7 @@ and a fast disk needs about 10 ms for each.
 
 
 class ReadPause:
-    """Pauses reading from a connection while there is any reason to."""
+    """Pauses reading from a connection for as long as at least one reason to pause remains."""
 
     def __init__(self, pause: Callable[[], None], resume: Callable[[], None]) -> None:
         self._pause = pause

@@ -105,7 +105,7 @@ class CertificateDates(NamedTuple):
 
 @dataclass(slots=True)
 class _Presented:
-    """A certificate that a client has connected with."""
+    """A certificate that a client has connected with, and how it has been used."""
 
     certificate: CertificateDates
     connections: int = 0
@@ -355,7 +355,7 @@ class ClientCertificates:
 def _in_use(
     presented: list[_Presented], key: KeyDates | None, *, any_key: bool
 ) -> Iterator[CertificateDates]:
-    """Iterate over a client's certificates, without those that it has replaced since."""
+    """Iterate over a client's certificates, leaving out any that it has since replaced."""
     if key is None or key.certificate is None:
         yield from (each.certificate for each in presented)
         return

@@ -57,7 +57,7 @@ _pack = msgspec.msgpack.Encoder().encode
 
 
 class SentDelivery(msgspec.Struct, frozen=True, gc=False):
-    """A delivery that was sent, and which of its messages the client has not settled yet."""
+    """A delivery that was sent. `bits` are the messages that the client has not settled yet."""
 
     consumer: int
     bits: Bitmap
@@ -76,7 +76,7 @@ class ConsumerHandler:
         on_idle: Callable[[], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """`on_failure` is called when the engine refuses an ack or fails."""
+        """Create the handler. `on_failure` is called when the engine refuses an ack or fails."""
         self._context = context
         self._connection = connection
         self._client = client
@@ -155,7 +155,7 @@ class ConsumerHandler:
             self._early[consumer].append(frame)
 
     def resume(self) -> None:
-        """Go on delivering: the connection's buffer has drained, or deliveries were settled."""
+        """Resume deliveries, because the connection's buffer has drained or some were settled."""
         if not (self.stopping or self._ended):
             self._context.engine.resume(self)
             if self._context.transient.memory:
@@ -290,7 +290,7 @@ class ConsumerHandler:
         )
 
     def consumer_confirmed(self, number: int, frame: Consume) -> None:
-        """Send the waiting deliveries, because the client knows its consumer's number now."""
+        """Send a new consumer's buffered deliveries, now that the client knows its number."""
         self._starting -= 1
         if self._ended:
             return

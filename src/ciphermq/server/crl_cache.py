@@ -96,9 +96,9 @@ def postdated_path(cache: Path) -> Path:
 
 
 def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> None:
-    """Replace the CRLs in the file `target` with the broker's cached ones, where those are newer.
+    """Update the CRLs in the file `target` wherever the broker's cache has newer ones.
 
-    CRLs that are set aside and revoke more go into `postdated_path(target)`.
+    Any CRL that is set aside but revokes further certificates goes into `postdated_path(target)`.
     Raises `IdentityError` or `OSError`.
     """
     if (cache := crl_cache_path(settings, config, shared=False)) is None:

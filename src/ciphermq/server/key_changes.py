@@ -11,7 +11,7 @@ import asyncio
 from typing import Final
 
 EVERYTHING: Final = ""
-"""The name of a change that may concern any record."""
+"""The name for a change that may concern any record."""
 
 _MAX_NAMES: Final = 1000
 """With more unread changes than this, all records are read again."""

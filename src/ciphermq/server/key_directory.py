@@ -89,7 +89,10 @@ class KeyDirectory:
         verifier: Callable[[], ChainVerifier],
         lost_names: LostNames,
     ) -> None:
-        """`verifier` returns the present verifier, which changes when certificates are reloaded."""
+        """Create the directory.
+
+        `verifier` returns the current verifier, which changes when certificates are reloaded.
+        """
         self._engine = engine
         self._catalog = catalog
         self._verifier = verifier
@@ -100,7 +103,9 @@ class KeyDirectory:
         self._registering = asyncio.Lock()
         self._unread = UnreadChanges()
         self._missing_crl = 0
-        """The number of a CRL that another server has and this one lacks; otherwise 0."""
+        """The number of a CRL that another server has and this server lacks, or 0 if there is
+        none.
+        """
 
     @property
     def crl_number(self) -> int:
@@ -278,7 +283,7 @@ class KeyDirectory:
         """Find the changes whose notices were lost, or sent while this server was starting."""
         before: dict[str, int] = {}
         while not _is_cancelled():
-            with suppress(CatalogError):  # the catalog logs an outage
+            with suppress(CatalogError):  # the catalog itself logs an outage
                 stored = await self._catalog.group_versions()
                 for group in stored.keys() | self._groups.keys():
                     known = self._groups.get(group)
@@ -327,7 +332,7 @@ class KeyDirectory:
         """
         for group in list(self._groups) if self._lost_names.recovering else ():
             if self._engine.queue(group) is None:
-                with suppress(Refused):  # a broker with a full disk must start
+                with suppress(Refused):  # a broker must start even with a full disk
                     await self._make_inbox(group, group_owner(group) or "", "the group")
                     self._lost_names.note("queue", group)
 

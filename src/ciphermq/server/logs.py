@@ -78,8 +78,7 @@ class _BoundedQueueHandler(QueueHandler):
             self.dropped += 1
 
     def put_notes(self, notes: list[MessageEvent]) -> None:
-        """Queue many lines about messages in one record; at most `LOG_NOTES` lines may
-        wait."""
+        """Queue many lines about messages as one record, or drop them above `LOG_NOTES`."""
         if self.notes_waiting + len(notes) > LOG_NOTES:
             self.dropped += len(notes)
             return
@@ -173,7 +172,7 @@ class _Listener(QueueListener):
         self.front.notes_written += len(getattr(record, NOTES, ()))
 
     def enqueue_sentinel(self) -> None:
-        # This blocks: with a slow disk the queue may be full at first.
+        # Use a blocking put, because with a slow disk the queue may be full at first.
         self.queue.put(None)
 
 
@@ -278,7 +277,7 @@ def _create(path: Path) -> None:
 def _console(stream: TextIO) -> logging.Handler:
     handler = logging.StreamHandler(stream)
     handler.setFormatter(ConsoleFormatter())
-    # Lines about messages are too many to read on a console, and a slow terminal would delay the
-    # files.
+    # Keep lines about individual messages off the console. They are too many to read, and a slow
+    # terminal would delay the files.
     handler.addFilter(lambda record: not hasattr(record, NOTES))
     return handler

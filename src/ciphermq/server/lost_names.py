@@ -7,8 +7,8 @@ such a name, and whoever needs it meanwhile gets `Unavailable`, which clients of
 retry.
 
 The list may be lost, too. Then the broker falls back on two things: it protects the names that the
-access rules mention, and when a client registers its key, it deletes any plain queue that has taken
-the name of that client's inbox.
+access rules mention, and when a client registers its key, the broker deletes any plain queue that
+has taken the name of that client's inbox.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class LostNames:
     # --- reserving ------------------------------------------------------------------------------
 
     def check_declare(self, client: str, kind: Kind, name: str) -> None:
-        """Raise `AccessRefused` if a name is reserved for another client.
+        """Raise `AccessRefused` if a name is reserved for another client after a loss of data.
 
         The caller has already checked the client's rights. So if the client has access rules, one
         of them allows this declaration.
@@ -155,7 +155,7 @@ class LostNames:
             )
         if client == owner or access.is_administrator(client) or access.has_rules(client):
             return
-        if access.has_rule_to_declare(client, kind, name):  # a rule with `keep_ownership`
+        if access.has_rule_to_declare(client, kind, name):  # this is a rule with `keep_ownership`
             return
         if owner is not None:
             raise AccessRefused(
@@ -187,7 +187,7 @@ class LostNames:
         self._audit.note("queue with an inbox's name deleted", **fields)
 
     def awaits_records_of(self, client: str) -> bool:
-        """Whether the client should register its key record and those of its groups again."""
+        """Whether the client should register its key record and its groups' records again."""
         awaited = self._recovery()
         if awaited is None:
             return False
@@ -306,12 +306,12 @@ def _copy(names: NameList | None) -> NameList | None:
 
 
 def _is_short_lived(queue: str) -> bool:
-    """Whether a queue is made when it is needed, under a name that no other client can declare."""
+    """Whether a queue is created on demand, under a name that no other client can declare."""
     return bool(queue.startswith(DEAD_PREFIX) or reply_queue_owner(queue) or parse_queue(queue))
 
 
 def _needs(wanted: Header | frames.Request) -> Iterator[tuple[Kind, str, bool]]:
-    """Yield what a publish or a request needs: its kind, its name, and whether it is an inbox."""
+    """Yield ``(kind, name, is an inbox)`` for each queue or exchange that a request needs."""
     match wanted:
         case Header():
             receivers = tuple(each.client for each in wanted.receivers)

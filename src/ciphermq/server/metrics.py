@@ -253,7 +253,7 @@ class _Queues:
     def add(self, queues: list[QueueInfo], oldest_message_ms: Mapping[str, int]) -> None:
         """Add the queues to the sums, and format their lines up to `HTTP_METRIC_QUEUES` queues.
 
-        Queues with the chunks of a payload are left out: nobody waits for them.
+        Payload queues are left out, because no consumer waits for their chunks.
         """
         queues = [info for info in queues if parse_queue(info.spec.name) is None]
         self._count += len(queues)

@@ -52,7 +52,7 @@ class PublishHandler:
         on_idle: Callable[[], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """`on_failure` is called when the engine fails, but not when it refuses a publish."""
+        """Create the handler. `on_failure` is called if the engine fails, but not if it refuses."""
         self._context = context
         self._connection = connection
         self._client = client

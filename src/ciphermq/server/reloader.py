@@ -24,13 +24,13 @@ class Reloader(ABC):
         """Create a reloader. `what` names the files in log lines."""
         self._what = what
         self._refused: str | None = None
-        """Why the present files are not in use; None if they are."""
+        """Why the current files were refused, or None if they are in use."""
         self._requested = False
         self._woken = asyncio.Event()
 
     @abstractmethod
     async def _reload_if_new(self, *, requested: bool) -> bool:
-        """Reload the files if necessary; return whether there is something new in use."""
+        """Reload the files if necessary; return whether new content was put into use."""
 
     def reload_soon(self) -> None:
         """Read the files now, whether they have changed or not."""

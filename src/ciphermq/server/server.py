@@ -93,7 +93,7 @@ def _key_services(settings: ServerSettings) -> KeyServiceWatch:
 class Server:
     """A broker that clients can connect to.
 
-    It starts and stops the given `engine` and `catalog`.
+    The server starts and stops the given `engine` and `catalog`.
     """
 
     def __init__(
@@ -112,11 +112,10 @@ class Server:
     ) -> None:
         """Read the certificates; raise `IdentityError` or `ConfigError` that names what is wrong.
 
-        `log_stats`: the logs' counters, for the status.
-        `message_log`: logs each message.
-        `config`: the file of `settings`, from which changed access rules are reloaded.
-        `takes_crls`: whether clients may forward a newer CRL.
-        `cluster`: the parts that the cluster extension adds.
+        `log_stats` returns the logs' counters for the status, and `message_log` logs each message.
+        `config` is the file that `settings` came from, and from which changed access rules are
+        reloaded. `takes_crls` says whether clients may forward a newer CRL. `cluster` has the parts
+        that the cluster extension adds.
 
         Raises `NotInstalled` if a setting needs an extension that is missing.
         """
@@ -511,7 +510,7 @@ class Server:
     # --- sessions and status ----------------------------------------------------------------
 
     def _protocols(self) -> dict[str | None, StartSession]:
-        """Return the handlers of the protocols by their ALPN name in TLS; 1.x has none."""
+        """Return each protocol's session starter by its ALPN name, which is None for 1.x."""
         found: dict[str | None, StartSession] = {tls.ALPN: self._start_session}
         if (v1 := self.context.v1) is not None:
             found[None] = partial(v1.start_session, self.context)

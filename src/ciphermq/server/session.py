@@ -75,7 +75,7 @@ class Session:
         self.connection = connection
         self._context = context
         self.alerts: tuple[str, ...] = ()
-        """What the client has last reported with ALERTS."""
+        """The alerts that the client last reported in an ALERTS frame."""
         self._software = ""
         self._since_ms = context.now_ms()
         self._read_pause = ReadPause(connection.pause_reading, connection.resume_reading)
@@ -257,7 +257,7 @@ class Session:
             self._send_error(frame.request, error)
 
     def _on_writable(self) -> None:
-        """Go on with requests and deliveries: the connection's buffer has drained."""
+        """Resume requests and deliveries, because the connection's buffer has drained."""
         self._let_requests_go_on()
         self.consuming.resume()
 

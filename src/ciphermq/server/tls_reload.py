@@ -67,8 +67,9 @@ class TlsReloader(Reloader):
     ) -> None:
         """Read the files; raise as `load` does.
 
-        `audit`: the audit trail that records changes. `cache`: the file for the CRLs in use; see
-        `crl_cache_path`. `copies`: see `copy_paths`. `renewed`: see `tls_state.renewed_path`.
+        Changes are recorded in `audit`. `cache` is the file for the CRLs in use (see
+        `crl_cache_path`), and `copies` are the places for its copy (see `copy_paths`). `renewed` is
+        the file for a renewed certificate (see `tls_state.renewed_path`).
         """
         super().__init__("the certificate files")
         self._audit = audit or NoTrail()
@@ -118,7 +119,7 @@ class TlsReloader(Reloader):
     def check_client(self, certificate: bytes, context: ssl.SSLContext) -> None:
         """Raise `CertificateError` if a client must be refused although its handshake succeeded.
 
-        `certificate` is the client's (DER), `context` that of the handshake.
+        `certificate` is the client's certificate (DER), and `context` is the handshake's context.
         """
         current = self.current
         current.check_client(certificate)
@@ -131,7 +132,7 @@ class TlsReloader(Reloader):
     async def adopt(
         self, crls: Iterable[RevocationList], *, client: str = "", store: Path | None = None
     ) -> bool:
-        """Merge `crls` with the ones in use; return whether those or the revocations have changed.
+        """Merge `crls` with the CRLs in use; return whether a CRL or a revocation has changed.
 
         `client` is the client that sent the CRLs, or empty if another server did. `store` becomes
         the cache file if the reloader has none yet.
@@ -202,7 +203,7 @@ class TlsReloader(Reloader):
 
     async def _reload(self, *, requested: bool) -> bool:
         self.previous = self.current
-        # In a thread, because the files may be on a disk that hangs.
+        # Use a thread, because the files may be on a disk that hangs.
         stamps = await asyncio.to_thread(self._stamps)
         same = stamps == self._seen and not requested
         # Files that were refused are tried again: permissions, clock or disk may have been
@@ -261,7 +262,7 @@ class TlsReloader(Reloader):
         try:
             return crl_file.read(path, verifier.authorities) if path is not None else []
         except IdentityError:
-            return []  # this error was logged with the others
+            return []  # the failed reload has already logged this error
 
     def _keep_for_restart(self, verifier: ChainVerifier, in_file: Sequence[RevocationList]) -> None:
         """Save the CRLs in use for the next start, if `crl_path` alone wouldn't reproduce them.
@@ -297,7 +298,7 @@ class TlsReloader(Reloader):
         new.check_dates(self._files.cert_path, now_ms)
         for crl in _waiting(of_files.revocation_lists, new.verifier):
             crl.check_current(now_ms, skew=0)
-        # An older CRL would accept clients again that were revoked since.
+        # Refuse an older CRL, which would readmit clients that were revoked since.
         of_files.check_not_older(self._of_files if self._cache else self.current.verifier)
         self._keep_for_restart(new.verifier, of_files.revocation_lists)
         return self._with_crls_cached(new, stamps), of_files
@@ -327,7 +328,7 @@ def _in_effect(verifier: ChainVerifier) -> list[tuple[bytes, frozenset[int]]]:
 
 
 def _waiting(crls: Iterable[RevocationList], verifier: ChainVerifier) -> list[RevocationList]:
-    """Return those of `crls` that `verifier` has merged, and doesn't use because of their dates."""
+    """Return the `crls` that `verifier` has merged but doesn't use because of their dates."""
     return [
         crl
         for crl in crls

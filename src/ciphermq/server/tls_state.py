@@ -58,7 +58,8 @@ class TlsState(NamedTuple):
     def recheck(self, certificate: bytes, *, issuer: bool) -> None:
         """Raise `CertificateError` if a client's certificate (DER) is no longer valid.
 
-        That is the case if it is revoked or, with `issuer`, if none of the CAs has issued it.
+        The certificate is invalid if it is revoked. With `issuer`, it is also invalid if none of
+        the current CAs has issued it.
         """
         loaded = names.load(certificate)
         self.verifier.check_not_revoked(loaded)
@@ -208,8 +209,9 @@ def certificate_in_use(files: TlsSection, renewed: Path | None) -> Path:
 
 
 def load(files: TlsSection, *, tls_1_2: bool = False, renewed: Path | None = None) -> TlsState:
-    """Read the files; with `tls_1_2`, clients of 1.x may use TLS 1.2. `renewed`: see
-    `renewed_path`.
+    """Read the files of the ``[tls]`` section.
+
+    With `tls_1_2`, clients of 1.x may use TLS 1.2. For `renewed`, see `renewed_path`.
 
     Raises `IdentityError` or `ConfigError` naming the file that can't be used.
     """

@@ -68,7 +68,7 @@ class SharesCredit(Protocol):
     """An engine whose consumers are all in this process, and can take transient batches."""
 
     def take_credit(self, consumer: int, messages: int) -> bool:
-        """Use a consumer's credit for messages that are in no queue; false if it has none."""
+        """Take a consumer's credit for transient messages; return False if it has none."""
 
 
 @dataclass(slots=True)

@@ -1,7 +1,7 @@
 """The broker's HTTP server: health checks, metrics for Prometheus, a page for operators.
 
-It runs from before the engine is ready until after the last client has left, so that operators and
-monitoring can watch start and stop. If it can't start, the broker starts without it.
+The HTTP server runs from before the engine is ready until after the last client has left, so that
+operators and monitoring can watch start and stop. If it can't start, the broker starts without it.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Web:
 
     @property
     def where(self) -> HostPort | None:
-        """The bound address; None if it doesn't listen."""
+        """The bound address, or None if the HTTP server isn't listening."""
         server = self._server
         return None if server is None else (server.host, server.port)
 

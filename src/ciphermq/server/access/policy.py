@@ -191,9 +191,9 @@ RIGHTS: Final[Mapping[tuple[Action, ResourceKind], Right]] = {
 }
 """Who may take an action. Actions that are not listed are refused to everybody.
 
-So clients can't declare inboxes and dead-letter queues, and nothing can be bound to the default
-exchange. The right to publish to a queue by its name is only checked if the default exchange is
-closed.
+For example, clients can't declare inboxes and dead-letter queues, and nothing can be bound to the
+default exchange. The right to publish to a queue by its name is only checked if the default
+exchange is closed.
 """
 
 _OBJECT: Final[Mapping[ResourceKind, str]] = {
@@ -454,8 +454,8 @@ def _names(resource: Resource) -> tuple[str, ...]:
 def _lasting_name(resource: Resource) -> str:
     """Return a name or pattern that still matches the resource after its owner restarts.
 
-    Each connection has a new reply queue, and each Outbox has its own receipt queue, so the random
-    end of those names is replaced by ``*``.
+    Each connection has a new reply queue, and each Outbox has its own receipt queue, so the id at
+    the end of those names is replaced by ``*``.
     """
     source = resource.name.removeprefix(DEAD_PREFIX)
     if resource.kind is ResourceKind.QUEUE and (

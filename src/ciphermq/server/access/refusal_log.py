@@ -24,9 +24,9 @@ class RefusalLog:
 
     def __init__(self) -> None:
         self._repeats: dict[str, Counter[str]] = {}
-        """By client, how often each logged reason has recurred."""
+        """For each client, how often each logged reason has recurred."""
         self._further: dict[str, tuple[int, str]] = {}
-        """By client, the number of refusals beyond the limit, and the latest reason."""
+        """For each client, the number of refusals beyond the limit, and the latest reason."""
         self._timer: asyncio.TimerHandle | None = None
 
     def note(self, client: str, reason: str) -> None:

@@ -180,8 +180,9 @@ class Assignment:
     ) -> QueueEntry | None:
         """Return the next entry to deliver, dead-lettering expired ones on the way.
 
-        So an expired message is never delivered, however late its timer is. Returns None also after
-        `most` expired entries, so that other queues are not starved.
+        This ensures that an expired message is never delivered, however late its timer is. Returns
+        None if no entry is ready, and also after `most` expired entries, so that other queues are
+        not starved.
         """
         durable, times = self._state.durable, self._state.times
         for _ in range(most):

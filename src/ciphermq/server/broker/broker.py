@@ -485,7 +485,8 @@ class Broker:
     def damaged(self, held: Unacked, detail: str, now: int) -> None:
         """Set aside a delivery whose stored bytes fail their checksum, so that it blocks nothing.
 
-        Its messages become dead letters, which are not delivered until the next start.
+        The delivery's messages become dead letters. If they are dead letters already, they are held
+        back until the next start.
         """
         if held.bits:
             self.state.deliveries.take_back(held, bits := held.bits)

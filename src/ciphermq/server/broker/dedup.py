@@ -325,7 +325,7 @@ class Dedup:
         self._closed = True
 
     def recovered(self, now: int) -> None:
-        """Sort the slices by time after a replay, and forget those older than the window."""
+        """Sort the slices by time after a replay, and forget any that are older than the window."""
         # A slice from a clock that was ahead would delay the expiry of all later slices.
         for slice_ in self._slices:
             slice_.newest_ms = min(slice_.newest_ms, now + self._offset_ms)

@@ -80,7 +80,7 @@ class Deliveries:
         return len(self._held)
 
     def begin(self, now: int) -> None:
-        """Start the tags above all those of earlier runs.
+        """Make this run's tags higher than the tags of all earlier runs.
 
         Otherwise a late ack from before a restart could settle another delivery with the same tag.
         """

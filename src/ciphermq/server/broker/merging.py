@@ -21,7 +21,9 @@ from ciphermq.server.broker.records import MergeRecord, RecordKind
 from ciphermq.server.broker.state import BrokerState
 
 _SAME_TIME_MS: Final = 60_000
-"""Dead letters with the same reason and detail within this interval share the first one's time."""
+"""Dead letters with the same reason and detail are given one timestamp if they are at most this far
+apart.
+"""
 _SAME_EXPIRY_MS: Final = 1000
 """The most by which merging may bring a message's expiry forward."""
 _MAX_REASON_BYTES: Final = 32 * 1024

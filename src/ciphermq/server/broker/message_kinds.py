@@ -54,7 +54,7 @@ MESSAGE_KINDS: Final = Seam[MessageKind]("message_kinds")
 
 
 def is_foreign(batch_id: bytes) -> bool:
-    """Whether `batch_id` is that of a foreign message."""
+    """Whether `batch_id` belongs to a foreign message."""
     return int.from_bytes(batch_id, "big") >> VERSION_SHIFT & 0xF == FOREIGN_VERSION
 
 

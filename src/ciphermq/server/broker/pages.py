@@ -37,7 +37,9 @@ The batches behind them go to the disk, in pages.
 """
 
 PAGE_BATCHES: Final = 1024  # limit
-"""Batches in a page. Writing or reading one takes 2 ms of the event loop's time."""
+"""The number of batches in a page. Writing or reading a page takes 2 ms of the event loop's
+time.
+"""
 
 
 _EXPIRY_QUANTUM_MS: Final = 250

@@ -397,7 +397,7 @@ class QueuePage:
         self.since_ms = 0
         """When the first of the page's batches came into the queue."""
         self.expires_ms = 0
-        """When the next of the page's batches expires; 0: none does."""
+        """When the next of the page's batches expires, or 0 if none does."""
         self.places: dict[int, tuple[int, int]] = {}
         """How many of the page's batches, and how many of their bytes, each journal segment
         contains.

@@ -236,7 +236,8 @@ class ReadyQueue(Generic[E, P]):
             entries = self.read(page) if page.entries is None else page.entries
             page.entries = None
             self.remove_page(page)
-            # Entries that could not go into a page may lie between those that did.
+            # Entries that stayed in memory may lie between the page's entries, so merge them by way
+            # of the heap.
             while self._fresh and self._fresh[0].pos < page.last:
                 self.put_back(self._fresh.popleft())
             self._fresh.extendleft(reversed(entries))

@@ -52,7 +52,9 @@ class SupersededConsumers:
         self._state = state
         self._dead_letters = dead_letters
         self._taken_over: dict[int, list[_TakenOver]] = {}
-        """By the id of a connection, the deliveries of its superseded consumers, of any queue."""
+        """For each connection (by `id`), the deliveries that its superseded consumers had
+        unacked.
+        """
 
     def note(self, consumer: Consumer, now: int) -> None:
         """Remember a consumer's unacked deliveries, because another receiver is superseding it."""

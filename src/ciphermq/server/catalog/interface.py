@@ -99,8 +99,8 @@ class Catalog(Protocol):
     def note_event(self, event: str, batch_id: bytes, messages: int, at_ms: int) -> None:
         """Record an engine's event for a batch, or pass it to the extension. Never blocks.
 
-        Events are ``published``, ``delivered``, ``acked`` and ``dead``. The signature is that of
-        `Engine.on_event`'s callback.
+        Events are ``published``, ``delivered``, ``acked`` and ``dead``. The method can be passed
+        directly to `Engine.on_event`.
         """
 
     async def trace(self, batch_id: bytes) -> dict[str, Any] | None:

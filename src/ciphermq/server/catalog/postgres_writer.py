@@ -57,7 +57,7 @@ class MessageWriter(Protocol):
         """Put the rows that the previous flush deferred back into the buffer."""
 
     async def write(self, connection: Connection, rows: list[Any], *, committed: bool) -> list[Any]:
-        """Write `rows` in the open transaction; return those that are deferred to the next flush.
+        """Write `rows` in the open transaction; return the rows deferred to the next flush.
 
         `committed` says that an earlier attempt has already committed the rows, but its answer was
         lost.

@@ -73,8 +73,8 @@ class BrokerClock:
         self.unconfirmed_ms = 0
         """How far the clock has jumped forwards since a client agreed with it."""
         self.expiry_paused = False
-        """Whether expiry is paused, because no client with an agreeing clock has connected since
-        the start.
+        """Whether expiry is paused, because no client has connected since the start, or only
+        clients whose clocks disagree.
         """
         self.jumps = 0
 

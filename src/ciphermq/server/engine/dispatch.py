@@ -50,7 +50,7 @@ class EngineStore(Protocol):
 
 
 class Dispatch:
-    """Delivers to consumers and fetches, and runs the broker's timers."""
+    """Makes deliveries, for consumers and for fetches, and runs the broker's timers."""
 
     def __init__(
         self,

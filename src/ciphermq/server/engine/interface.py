@@ -207,8 +207,8 @@ class Engine(Protocol):
     async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
         """Change some of a queue's `QUEUE_PROPERTIES`, durably.
 
-        Its messages and consumers stay. Raises `NotFound`, `BadRequest`, or `PreconditionFailed`
-        for a change that the engine can't make.
+        The queue's messages and consumers stay. Raises `NotFound`, `BadRequest`, or
+        `PreconditionFailed` for a change that the engine can't make.
         """
 
     async def set_paused(self, name: str, *, paused: bool) -> None:
@@ -298,8 +298,9 @@ class Engine(Protocol):
     async def cancel(self, consumer: int, *, release: bool = False) -> None:
         """Stop delivering to a consumer.
 
-        Its unacked messages stay unacked until they are settled or released. With `release` they
-        return to the queue at once and no attempt is counted, because the receiver is stopping.
+        The consumer's unacked messages stay unacked until they are settled or released. With
+        `release` they return to the queue at once and no attempt is counted, because the receiver
+        is stopping.
         """
 
     async def fetch(
@@ -420,17 +421,20 @@ class Engine(Protocol):
         """Call `callback` with ``(event, batch_id, messages, at_ms)``, for the catalog's metadata.
 
         Events are ``published`` (once for a batch), ``delivered``, ``acked`` and ``dead`` (for each
-        queue that holds the batch). Pass
-        ``published=False`` if the callback doesn't need the ``published`` events.
+        queue that holds the batch). Pass ``published=False`` if the callback doesn't need the
+        ``published`` events.
         """
 
     def tell_servers(self, group: str) -> None:
-        """Notify any other servers that share these queues that a group has changed."""
+        """Send a notice to any other servers that share these queues.
+
+        The notice names a changed group, or has a prefix that `KeyDirectory` defines.
+        """
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` with the name of a group that has changed at another server.
+        """Call `callback` with each notice that another server passes to `tell_servers`.
 
-        An empty name means that any group may have changed.
+        An empty notice means that any record may have changed.
         """
 
     def on_loss(self, callback: Callable[[str], None]) -> None:

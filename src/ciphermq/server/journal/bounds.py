@@ -99,7 +99,7 @@ class BoundsFile:
         return "" if self.bounds is None else self.bounds.journal.hex()
 
     def current(self) -> Bounds:
-        """Return the bounds, or those of a new log if there are none."""
+        """Return the stored bounds, or a new log's bounds if none are stored."""
         return self.bounds or Bounds(os.urandom(16))
 
     def write(self, bounds: Bounds) -> None:

@@ -254,8 +254,8 @@ class Journal:
         `kind` is 1 to 255. `payload` is not copied and must not change. When the disk is full,
         records with a payload are refused unless they are `essential`. Set that flag for every
         record that is rewritten so that a segment can be dropped. When the segment is full, a new
-        one begins with
-        ``snapshot()``, before this record. Raises `JournalFailed` after `on_failed`.
+        one begins with ``snapshot()``, before this record. Raises `JournalFailed` after
+        `on_failed`.
         """
         writer = self._writer
         if writer is None or self._closed or writer.failure is not None:

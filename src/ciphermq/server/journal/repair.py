@@ -7,9 +7,9 @@ A repair can be interrupted at any time and run again. Its steps::
     3  DIR/damaged-<number>/    the old segments are moved here
     4  DIR/                     the new segments are moved here; repaired-<number> is removed
 
-<number> is that of the first new segment. It is higher than all old ones, so old and new segments
-can't be confused. A start that finds ``repaired-`` asks the operator to finish the repair. Files
-that held data are never deleted.
+<number> is the first new segment's number. It is higher than all old numbers, so old and new
+segments can't be confused. A start that finds ``repaired-`` asks the operator to finish the repair.
+Files that held data are never deleted.
 
 If only something at the ends of the log is missing, the rest is a valid log. Then nothing is copied
 and only the bounds are changed, which works on a full disk too.

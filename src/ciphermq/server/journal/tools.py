@@ -45,7 +45,7 @@ class JournalCheck(msgspec.Struct, frozen=True):
     payloads: int
     size: int
     problems: list[Problem]
-    """Empty if the log is undamaged."""
+    """The damaged places. Empty if the log is undamaged."""
     torn: Problem | None
     """The torn end, if there is one after a crash or while a broker writes. This is not damage: the
     next start cuts it off.

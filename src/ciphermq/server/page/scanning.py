@@ -32,7 +32,7 @@ async def matching(items: Iterable[_T], wanted: Callable[[_T], object]) -> list[
 async def find_queues(engine: Engine, part: str = "", *, dead: bool) -> list[QueueInfo]:
     """Return the dead-letter queues, or all others, whose names contain `part`.
 
-    Queues with the chunks of a payload are left out: nobody waits for them.
+    Payload queues are left out, because no consumer waits for their chunks.
     """
     return [
         info

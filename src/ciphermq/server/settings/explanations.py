@@ -30,7 +30,8 @@ _MAX_VALUE_LENGTH: Final = 80
 def explain(error: ValidationError, path: Path, text: str) -> str:
     """Describe the first fault in a sentence, and say how many more there are."""
     found = error.errors(include_url=False, include_context=False)
-    # A list whose only entry is wrong is reported twice: for the entry, and as too short.
+    # If a list's only entry is wrong, pydantic reports the entry and also that the list is too
+    # short. Drop the second error.
     faults = [
         fault
         for fault in found

@@ -21,7 +21,7 @@ class Section(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def _without_line_end(cls, value: object) -> object:
-        """Remove a trailing newline, which secret stores keep from the file that held the value."""
+        """Remove a trailing newline, which secret stores often keep from a value's file."""
         return value.rstrip("\r\n") if isinstance(value, str) else value
 
 

@@ -1,7 +1,7 @@
 """Compaction: copies the live batches of the oldest segment to the end of the log, then deletes it.
 
-It works in small steps and waits until each is durable, so that publishes and deliveries go on
-meanwhile and get their share of the disk. A batch that is acked during its copying is either not
+Compaction works in small steps and waits until each is durable, so that publishes and deliveries go
+on meanwhile and get their share of the disk. A batch that is acked during its copying is either not
 copied, or its ack comes after the copy in the log, where a replay finds it.
 
 On a full disk the copies use the journal's reserve. Compaction pauses whenever they would use it

@@ -229,8 +229,8 @@ class EmbeddedEngine:
     def _after_group(self, more: bool) -> None:
         """Resume publishers, and start compaction, checkpoints and deliveries as needed.
 
-        Called after each group of records. `more` is true if the group contained anything other
-        than new batches.
+        Called after each group of records. `more` is false if the group contained only batches and
+        their copies.
         """
         if self._low_water:
             pending = self.pending_bytes

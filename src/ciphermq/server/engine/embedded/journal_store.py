@@ -251,7 +251,7 @@ class JournalStore:
         """Start writing.
 
         `after_group` is called after each group that was written or refused. Its argument is False
-        if the group contained only new batches.
+        if the group contained only batches and their copies.
         """
         self._loop, self._payloads = loop, payloads
         self._after_group, self._on_failure = after_group, on_failure
