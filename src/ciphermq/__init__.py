@@ -24,7 +24,8 @@ from typing import TYPE_CHECKING, Any, Final
 from ciphermq.version import __version__
 
 if sys.platform == "win32":
-    # Keys are protected by POSIX file modes and locks. Without them, nothing may half work.
+    # Keys are protected by POSIX file modes and locks, which Windows lacks. Refuse to run at all,
+    # rather than run without that protection.
     raise ImportError(
         "CipherMQ does not run on Windows itself: install it in WSL 2 (`wsl --install`) or in a "
         "Linux container"
@@ -106,7 +107,8 @@ _MODULES: Final = frozenset({"errors", "hsm", "sync"})
 
 
 def __getattr__(name: str) -> Any:
-    # Imported late, so that `import ciphermq` costs nothing and a command loads only what it uses.
+    # Import each name on first use, so that `import ciphermq` is fast and a command loads only what
+    # it needs.
     if name in _MODULES:
         return import_module(f"{__name__}.{name}")
     if name in _HOMES:

@@ -13,16 +13,20 @@ from ciphermq._common.terminal import has_terminal
 from ciphermq.errors import NotInstalled
 
 PROGRAMS: Final = Seam[Callable[[], None]]("programs")
-"""A program's main function. Its script outlasts a deleted extension, and must then say so."""
+"""The main functions of the extensions' programs. A program's script stays installed when its
+extension is deleted, and must then report that the extension is missing.
+"""
 
 _FIRST_COLLECTION: Final = 150_000
-"""Net allocations before the first garbage collection: more than a short command makes."""
+"""The threshold for the first garbage collection, in net allocations. A short command never reaches
+it.
+"""
 
 
 def main() -> None:
     """Run the command line, if the packages it needs are installed."""
-    # A start makes many objects that stay. Searching them for garbage, again and again while
-    # modules load and once more at the exit, would take a fifth of a short command's time.
+    # Importing modules creates many objects that never become garbage. Scanning them repeatedly
+    # during the imports, and again at exit, would take a fifth of a short command's time.
     _postpone_collection()
     _end_on_sigterm()
     if sys.argv[1:2] == ["server"]:
@@ -40,7 +44,9 @@ def main() -> None:
 
 
 def _end_on_sigterm() -> None:
-    """The kernel drops a signal for a container's first process, unless that has a handler."""
+    """Handle SIGTERM if this is a container's first process. The kernel drops signals for that
+    process unless it has a handler.
+    """
     if os.getpid() == 1:
         import signal
 
@@ -48,9 +54,10 @@ def _end_on_sigterm() -> None:
 
 
 def _survive_reloads() -> None:
-    """Keep SIGHUP from ending a server that still imports its modules, unless its terminal closes.
+    """Keep SIGHUP from ending a server that is still importing its modules, unless its terminal has
+    closed.
 
-    The signal asks for a reload, and the server has yet to read its files.
+    SIGHUP asks for a reload. It can be ignored, because the server has not read its files yet.
     """
     import signal
 
@@ -60,13 +67,16 @@ def _survive_reloads() -> None:
         if attended and not has_terminal():
             sys.exit(128 + number)
 
-    # Not SIG_IGN, by which the server recognises nohup.
+    # Use a handler instead of SIG_IGN, because the server takes SIG_IGN to mean that it runs under
+    # nohup.
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         signal.signal(signal.SIGHUP, hung_up)
 
 
 def _postpone_collection() -> None:
-    """Only the first is late: garbage would pile up in a command that runs for days."""
+    """Postpone the first garbage collection. Later collections use the usual thresholds, or garbage
+    would pile up in a command that runs for days.
+    """
     usual = gc.get_threshold()
 
     def restore(*_: object) -> None:

@@ -57,13 +57,14 @@ class Deployment:
         return self.server / "config.toml"
 
     def identity(self, name: str) -> Path:
-        """The directory of the identity `name`, whether it exists or not."""
+        """Return the directory of the identity `name`, whether it exists or not."""
         names.check_issuable(name)
         return self.admin if name == ADMINISTRATOR else self.identities / name
 
     def identity_directories(self) -> list[Path]:
-        """The directories of the identities on this machine, the administrator's first. Unreadable
-        identities are included."""
+        """Return the directories of the identities on this machine, the administrator's first.
+        Unreadable identities are included.
+        """
         others = sorted(self.identities.iterdir()) if self.identities.is_dir() else []
         found = []
         for path in [self.admin, *(each for each in others if not disk.is_incomplete(each))]:
@@ -72,16 +73,18 @@ class Deployment:
             except IdentityNotFound:
                 continue
             except CipherMQError:
-                pass  # using this identity will raise the same error
+                pass  # list it anyway: using the identity will raise the same error
             found.append(path)
         return found
 
     def broker(self) -> tuple[str, str]:
-        """The URL and the server name for new identities, taken from the administrator's."""
+        """Return the broker's URL and server name for new identities, from the administrator's
+        identity.
+        """
         try:
             settings = IdentitySettings.read(self.admin)
         except IdentityNotFound:
-            self.authority()  # if there is no CA either, this raises that error
+            self.authority()  # if the CA is missing too, report that instead
             raise UsageError(
                 f"the broker's URL is missing, since {self.admin} is not here: use --url "
                 "cmq://HOST:PORT"
@@ -89,7 +92,7 @@ class Deployment:
         return settings.url, settings.server_name
 
     def authority(self) -> CaDirectory:
-        """The CA for reading only."""
+        """Return the CA's directory, for reading only."""
         return CaDirectory(self.ca)
 
     def open_authority(self, passphrase: str | None) -> Authority:
@@ -111,11 +114,12 @@ def make(
 ) -> Deployment:
     """Make a deployment in the new directory `home`, completely or not at all.
 
-    Clients connect to the first of `hosts`. The broker listens on `port` of the address `listen`;
-    None: on loopback when all hosts are this machine, otherwise on every interface. Raises
-    `FileExistsError` when `home` exists and is not empty.
+    Clients connect to the first of `hosts`. The broker listens on `port` at the address `listen`.
+    By default that is loopback if all hosts name this machine, and otherwise every interface.
+    Raises `FileExistsError` if `home` exists and is not empty.
     """
-    # The server's settings are slow to import, and commands that only find an identity need none.
+    # Imported here, because the server's settings are slow to import, and commands that only look
+    # for an identity don't need them.
     from ciphermq.server.settings import Address
 
     url = f"cmq://{Address(hosts[0].strip('[]'), port)}"
@@ -143,7 +147,8 @@ def make(
 def prepare_identity(authority: Authority, name: str) -> RotationSettings | None:
     """In a production deployment, enrol the new identity `name` and return its key schedule.
 
-    The administrator gets neither: a person uses that identity, too rarely to keep it renewed.
+    Return None in other deployments, and for the administrator. A person uses that identity, too
+    rarely to keep it renewed.
     """
     if name == ADMINISTRATOR or not production.is_on(authority):
         return None
@@ -179,7 +184,7 @@ def renew_server(
 
 
 def server_hosts(certificate: x509.Certificate) -> list[str]:
-    """The host names and addresses in a server's certificate."""
+    """Return the host names and addresses in a server's certificate."""
     return names.server_hosts(certificate)
 
 
@@ -191,8 +196,8 @@ def _make_server(
 
     disk.make_private_directory(new.server / "data")
     key = keyfile.new_key(enrol.KEY_CURVE)
-    # Unencrypted, because a broker must start by itself after a power failure, when nobody is there
-    # to type a passphrase.
+    # The key is not encrypted, because a broker must start by itself after a power failure, when
+    # nobody is there to type a passphrase.
     keyfile.write_key(new.server / SERVER_KEY, key, None)
     certificate = authority.issue_server(hosts, key.public_key(), now_ms=now_ms)
     AtRestKey.create(new.server / "at-rest.key")

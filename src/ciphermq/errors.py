@@ -142,7 +142,9 @@ class CipherMQError(Exception):
     """The base class of CipherMQ's errors."""
 
     code: ClassVar[str] = "error"
-    """The class's name in words (``QueueFull``: ``queue-full``) unless it says another."""
+    """The error's machine-readable name. By default it is derived from the class name:
+    ``QueueFull`` has ``queue-full``.
+    """
 
     def __init_subclass__(cls) -> None:
         if "code" not in cls.__dict__:
@@ -154,7 +156,7 @@ class CipherMQError(Exception):
 
 
 class UsageError(CipherMQError):
-    """The call can't be right whatever the state of the system."""
+    """The call is wrong, whatever the state of the system. The caller has to correct it."""
 
     code = "usage"
 
@@ -169,11 +171,11 @@ class NotInstalled(UsageError, ImportError):
 
 
 class ConfigError(CipherMQError):
-    """A setting is wrong. Names the file, the key, the value and what is allowed."""
+    """A setting is wrong. The message names the file, the key, the value and what is allowed."""
 
 
 class KeyServiceFailed(CipherMQError):
-    """The command that gets a secret from a key service failed, hung or printed none."""
+    """The command that gets a secret from a key service failed, hung or printed no secret."""
 
 
 # --- certificates and keys on this machine -----------------------------------------------------
@@ -184,7 +186,7 @@ class IdentityError(CipherMQError):
 
 
 class IdentityNotFound(IdentityError):
-    """No identity of that name at that place."""
+    """There is no identity with that name or at that path."""
 
 
 class IdentityNotWritten(IdentityError, OSError):
@@ -232,15 +234,15 @@ class MalformedBatch(BatchError):
 
 
 class UnsupportedVersion(MalformedBatch):
-    """A format version this program does not know."""
+    """The batch has a format version that this program does not know."""
 
 
 class UnsupportedSuite(MalformedBatch):
-    """A cryptographic suite this program does not know."""
+    """The batch uses a cryptographic suite that this program does not know."""
 
 
 class BatchTooLarge(BatchError):
-    """Over one of the limits on a batch; the limit is named."""
+    """The batch exceeds a limit, which the message names."""
 
 
 class UntrustedSender(BatchError):
@@ -260,7 +262,7 @@ class SenderRevoked(UntrustedSender):
 
 
 class SenderMismatch(BatchError):
-    """The header names another sender than the certificate."""
+    """The batch's header and its certificate name different senders."""
 
 
 class NotForThisReceiver(BatchError):
@@ -276,11 +278,11 @@ class BatchTooOld(BatchError):
 
 
 class BatchExpired(BatchError):
-    """The batch's time to live, which its sender set, is over."""
+    """The time to live that the sender set for the batch has expired."""
 
 
 class BatchFromTheFuture(BatchError):
-    """The batch was made in the future, by more than clocks may differ."""
+    """The batch's time is further in the future than a difference between clocks can explain."""
 
 
 class BadSignature(BatchError):
@@ -306,11 +308,13 @@ class PayloadIncomplete(BatchError):
 
 
 class OnexNotEnabled(BatchError):
-    """A message of CipherMQ 1.x, whose sender is not verifiable. This identity accepts none."""
+    """The message is from CipherMQ 1.x, whose senders can't be verified, and this identity accepts
+    no such messages.
+    """
 
 
 class NotSealed(BatchError):
-    """A message from RabbitMQ is not sealed, and the queue's rule requires it."""
+    """A message from RabbitMQ is not sealed, but the queue's rule requires a seal."""
 
 
 class RuleNotTaken(BatchError):
@@ -330,7 +334,7 @@ class MessageMoved(BatchError):
 
 
 class DuplicateConflict(BatchError):
-    """One batch id with two different contents."""
+    """Two batches have the same id but different contents."""
 
 
 # --- faults of the receiver: it stops ----------------------------------------------------------
@@ -373,8 +377,10 @@ class Requeue(ReceiverFault):
 
 
 class PartlyDone(Requeue):
-    """Another receiver has done some messages of a transaction, so its block didn't run. Give each
-    message a transaction of its own, or let the others be delivered again."""
+    """Another receiver has already handled some of a transaction's messages, so the transaction's
+    block didn't run. Give each message its own transaction, or let the other messages be delivered
+    again.
+    """
 
 
 # --- key records --------------------------------------------------------------------------------
@@ -417,7 +423,9 @@ class KeyRecordRevoked(KeyRecordError):
 
 
 class CertificateKeyChanged(KeyRecordError):
-    """The owner's certificate key is not the one seen first; a person must decide."""
+    """The key in the owner's certificate differs from the one seen first. A person must decide
+    whether to trust it.
+    """
 
 
 class KeyNotPinned(KeyRecordError):
@@ -442,11 +450,11 @@ class FrameTooLarge(RemoteProtocolError):
 
 
 class UnknownFrame(RemoteProtocolError):
-    """A frame of a type this side does not know."""
+    """A frame has a type that this side does not know."""
 
 
 class MalformedFrame(RemoteProtocolError):
-    """A frame whose body is not what its type demands."""
+    """A frame's body does not match its type."""
 
 
 class AmqpFault(RemoteProtocolError):
@@ -466,7 +474,7 @@ class TransportError(CipherMQError):
 
 
 class ConnectFailed(TransportError):
-    """Refused or unreachable: the server may be there later."""
+    """The connection was refused, or the server is unreachable. A later attempt may succeed."""
 
 
 class HostUnknown(ConnectFailed):
@@ -504,15 +512,17 @@ class Refused(CipherMQError):
     """The broker refused a request."""
 
     maybe_stored: bool = False
-    """Whether the refused batch may be stored all the same, as by a cluster that didn't confirm."""
+    """Whether the refused batch may have been stored anyway, for example by a cluster that didn't
+    confirm it.
+    """
 
 
 class AccessRefused(Refused):
-    """This client may not do that."""
+    """This client lacks the permission for the request."""
 
 
 class NotFound(Refused):
-    """No queue, exchange, message or client of that name."""
+    """There is no queue, exchange, message or client of that name."""
 
 
 class PreconditionFailed(Refused):
@@ -536,11 +546,11 @@ class AfterRefusal(Refused):
 
 
 class ConflictingDuplicate(Refused):
-    """The broker has that batch id with other bytes."""
+    """The broker already has a batch with that id, but with different bytes."""
 
 
 class ResourceLimit(Refused):
-    """Over one of the broker's limits; the limit is named."""
+    """The request exceeds one of the broker's limits, which the message names."""
 
 
 class BadRequest(Refused):
@@ -598,7 +608,7 @@ class PayloadDamaged(JournalError):
 
 
 class SegmentDropped(JournalError):
-    """Compaction has moved this payload: look its place up again."""
+    """Compaction has moved this payload, so its location must be looked up again."""
 
 
 class CatalogError(CipherMQError):
@@ -608,7 +618,7 @@ class CatalogError(CipherMQError):
 class ClusterError(CipherMQError):
     """The RabbitMQ cluster that holds the queues can't be used.
 
-    Names the address and the reason.
+    The message names the address and the reason.
     """
 
 
@@ -625,7 +635,7 @@ class StoreError(CipherMQError):
 
 
 class OutboxFull(StoreError):
-    """An Outbox holds as many messages without a receipt for one destination as it may."""
+    """An Outbox has reached its limit on messages for one destination that have no receipt yet."""
 
 
 class StoreNotWritten(StoreError, OSError):
@@ -637,11 +647,11 @@ class RowForged(CipherMQError):
 
 
 class NoReceipt(CipherMQError):
-    """No receipt came for a message in all its attempts. It is moved to `failed`."""
+    """A message got no receipt after any of its attempts. It is moved to `failed`."""
 
 
 class ReceiptInvalid(CipherMQError):
-    """A receipt is malformed or forged, or its signer may not answer for the message."""
+    """A receipt is malformed or forged, or its signer is not entitled to confirm the message."""
 
 
 class TableError(CipherMQError):
@@ -667,7 +677,7 @@ class ProxyError(CipherMQError):
 class SessionRefused(ProxyError):
     """The proxy refuses or ends a client's session with Close(`reply`, message).
 
-    `ending` is how the session is counted.
+    `ending` says how the statistics count the session's end.
     """
 
     def __init__(
@@ -711,7 +721,7 @@ class MoveStopped(MoveError):
 
 
 class AlreadyDone(CipherMQError):
-    """Another receiver has committed this message's effect: skip the message, it is acked."""
+    """Another receiver has committed this message's effect. Skip the message: it is acked."""
 
 
 class Unfinished(CipherMQError):
@@ -723,7 +733,7 @@ def _walk(cls: type[Refused]) -> list[type[Refused]]:
 
 
 REFUSALS: dict[str, type[Refused]] = {cls.code: cls for cls in _walk(Refused)}
-"""Wire code to exception, for the side that receives a refusal."""
+"""The exception class for each refusal code that a broker can send."""
 
 
 def refusal(code: str, message: str) -> Refused:
@@ -736,6 +746,6 @@ def refusal(code: str, message: str) -> Refused:
     Returns:
         An instance of the class with that code, or of `Refused` for an unknown code.
     """
-    # Like `_common.escaping.printable`, which this module, the lowest layer, can't import.
+    # This repeats `_common.escaping.printable`, which the lowest layer of the package can't import.
     escaped = "".join(each if each.isprintable() else repr(each)[1:-1] for each in message)
     return REFUSALS.get(code, Refused)(escaped)

@@ -63,7 +63,10 @@ def encrypt(
     address = lookup.find_address(module, token)
     found = Token(address, Pin(pin) if pin is not None else None)
     if pin is None and chosen not in (shown := found.public_ids()):
-        # The environment's PIN may be another token's, and a certificate may be another key's.
+        # The token may be hiding the public key until it gets its PIN. But the PIN in the
+        # environment may belong to another token, so send it only if this token is likely to be the
+        # right one. A certificate's key is the last resort, because the certificate may belong to
+        # another key.
         certified = found.has_certificate(chosen)
         known = _pin(None) if token is not None or certified or not shown else None
         if known is not None:

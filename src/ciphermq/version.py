@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 __version__: Final = "2.0.0b6.dev0"
-"""Equals the version in ``pyproject.toml``. Programs report this one, because the metadata of an
-editable installation keeps the version that was current when it was installed."""
+"""The same version as in ``pyproject.toml``. Programs report this constant instead of the package's
+metadata, because an editable installation keeps the metadata from when it was installed.
+"""
 
 SOFTWARE: Final = f"ciphermq/{__version__}"
 """The name that clients and brokers send in HELLO."""

@@ -8,7 +8,7 @@
     sealed = sealer.seal(b"2 chairs", {"type": "order"}, exchange="orders", routing_key="eu.1")
     channel.basic_publish("orders", "eu.1", sealed.body, pika.BasicProperties(**sealed.properties))
 
-Other programs, in any language, get the same from `ciphermq-proxy` beside them.
+Programs in other languages get the same encryption by running `ciphermq-proxy` beside them.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ _MODULES: Final = {
 
 
 def __getattr__(name: str) -> Any:
-    # Every proxy imports `field_table` and `limits`. Only one with sealing rules may load the rest.
+    # Import the classes on first use. Every proxy imports `field_table` and `limits` from this
+    # package, but only a proxy with sealing rules should load the rest.
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = globals()[name] = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

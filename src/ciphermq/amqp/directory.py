@@ -39,24 +39,27 @@ class _Known(NamedTuple):
     key: ReceiverKey
     record: bytes
     members: tuple[str, ...]
-    """A group's members, or the client itself."""
+    """The members of a group. For a client's record, only that client."""
     keyring: Keyring | None
-    """A group's keys, if this identity is a member."""
+    """The group's private keys if this identity is a member, and otherwise None."""
     certificates: tuple[int, ...]
-    """The serial numbers of the members' certificates that have had a group's present key."""
+    """The serial numbers of all members' certificates that were given the group's current key."""
     fetched_ms: int
     state: object
-    """`Directory.state` when the record was verified."""
+    """The value of `Directory.state` when the record was verified."""
 
 
 class Directory:
-    """Key records, verified and cached. Its methods may wait for their source: don't call them in
-    an event loop."""
+    """A cache of verified key records. Its methods may block while they fetch a record, so don't
+    call them in an event loop.
+    """
 
     def __init__(self, identity: Identity, source: RecordSource) -> None:
         self.identity = identity
         self.generation = 0
-        """Counts the changes of the identity and of known groups: see `state`."""
+        """A counter that grows when the identity or a known group changes. It is part of
+        `state`.
+        """
         self.expiry = ExpiryWatch(identity, exported=not isinstance(source, BrokerRecords))
         self._source = source
         self._renewal_failing = False
@@ -68,8 +71,10 @@ class Directory:
     def state(self) -> object:
         """A value that changes whenever earlier checks have to be repeated.
 
-        It contains the CRLs themselves, because others install them too: a client or another
-        directory with the same identity, or the connection that fetches records from a broker."""
+        The value includes the CRLs themselves, because they can change without this directory's
+        knowledge. A client or another directory with the same identity can install them, and so can
+        the connection that fetches records from a broker.
+        """
         return self.generation, self.identity.verifier.revocation_lists
 
     def refresh(self) -> None:
@@ -84,7 +89,9 @@ class Directory:
         try:
             if self.identity.refresh():
                 self.generation += 1
-        finally:  # a half-copied certificate must not delay a revocation
+        # Even if the certificate can't be loaded (it may be half copied), revocations must take
+        # effect.
+        finally:
             self._install_crls()
             self.expiry.check_identity()
         self._renew_own_record()
@@ -98,8 +105,11 @@ class Directory:
                 self.expiry.note_record(name, self._source.record(name))
 
     def _renew_own_record(self) -> None:
-        """Keep the identity's record in a folder current. At a broker, `_install_crls` has done so,
-        and a web server can't be written."""
+        """Keep the identity's exported record up to date, if the source is a folder.
+
+        If the source is a broker, `_install_crls` has already done this. A web server can't be
+        written to.
+        """
         if not isinstance(self._source, FolderRecords):
             return
         name = self.identity.name
@@ -119,15 +129,16 @@ class Directory:
             self._renewal_failing = False
 
     def refresh_groups(self) -> None:
-        """Fetch the known groups' records, so that no data key outlasts a member's removal.
+        """Fetch the records of the known groups again, so that data keys are replaced when a member
+        is removed.
 
-        A failure is only logged: the cached record holds for its usual time."""
+        A failure is only logged, and the cached record stays valid for its usual time."""
         for name, known in self._known.copy().items():
             try:
                 if ids.group_owner(name) and (record := self._source.record(name)) != known.record:
                     self._accept(name, record, self._clock())
             except UnknownReceiver:
-                continue  # the group is deleted, which only a further use needs to report
+                continue  # the group was deleted; that is reported if it is used again
             except CipherMQError as error:
                 _log.warning("a key record can't be renewed", name=name, reason=str(error))
 
@@ -141,14 +152,17 @@ class Directory:
             try:
                 self.identity.install_crl(der)
             except RevocationListStale:
-                continue  # an older CRL, or another CA's
+                continue  # the CRL is older than ours, or belongs to another CA
             except Exception:
-                # A newer CRL can't be stored: no data key may be used until it can.
+                # A newer CRL exists but can't be stored. Invalidate the data keys, because none may
+                # be used until the CRL is installed.
                 self.generation += 1
                 raise
 
     def keys(self, names: Iterable[str]) -> list[ReceiverKey]:
-        """Return the keys to seal to. Raises `KeyRecordError`, or what the source raises."""
+        """Return the public keys of these receivers. Raises `KeyRecordError`, or the source's
+        error.
+        """
         found = [self._get(name) for name in names]
         crls = self.identity.verifier.revocation_lists
         for known in found:
@@ -162,14 +176,17 @@ class Directory:
         return [known.key for known in found]
 
     def may_send(self, sender: str, allowed: Iterable[str]) -> bool:
-        """Whether `sender` is one of the clients, or a member of one of the groups."""
+        """Return whether `sender` is one of the `allowed` clients, or a member of an allowed
+        group.
+        """
         names = tuple(allowed)
         return sender in names or any(
             sender in self._get(name).members for name in names if ids.group_owner(name)
         )
 
     def keyring(self, receivers: Iterable[ReceiverRef]) -> tuple[str, Keyring]:
-        """Return the receiver's name under which this identity opens a batch, and its keys.
+        """Find this identity, or a group that it belongs to, among a batch's receivers. Return that
+        receiver's name and private keys.
 
         Raises `NotForThisReceiver`. Raises `UnknownKey` if the sender has invented the key, and
         `KeyMissing` if the key may exist, but not on this machine.
@@ -184,7 +201,8 @@ class Directory:
             try:
                 known = self._get(name)
             except KeyRecordError:
-                # RabbitMQ can bring any group's message here, and that must not stop the consumer.
+                # RabbitMQ can deliver a message for any group here. An unusable record of a group
+                # that we don't belong to must not stop the consumer.
                 if self._may_be_member(name):
                     raise
                 continue
@@ -201,8 +219,11 @@ class Directory:
         raise NotForThisReceiver(f"the message was sealed for {', '.join(refs)}; this is {own}")
 
     def _may_be_member(self, group: str) -> bool:
-        """Whether a group whose record can't be used may be one of this identity's. The answer only
-        chooses between stopping and refusing, so an unverified record is enough."""
+        """Return whether this identity may belong to a group whose record can't be used.
+
+        The answer only decides between stopping the consumer and refusing the message, so an
+        unverified record is good enough.
+        """
         if (known := self._known.get(group)) is not None and known.keyring is not None:
             return True
         try:
@@ -215,10 +236,10 @@ class Directory:
         keys = self.identity.keys
         if ref.key_id in keys.keyring:
             return keys.keyring
-        keys.reload()  # another process of this identity may have made it
+        keys.reload()  # another process with this identity may have created the key
         if ref.key_id not in keys.keyring and not keys.lost():
-            # If this machine has the newest key that is registered, and has lost none, the sender
-            # invented this one, and must not be able to stop this consumer.
+            # If this machine has the newest registered key and has lost no key, the sender has
+            # invented the key id. Blame the message, so that the sender can't stop this consumer.
             newest = self._fetch(ref.client).key.key_id
             if newest in keys.keyring:
                 raise UnknownKey(
@@ -238,8 +259,8 @@ class Directory:
         except KeyRecordError:
             raise
         except CipherMQError as error:
-            # The source is unavailable. Its last record holds if it passes today's checks: whoever
-            # can block the source must not keep a revoked key in use.
+            # The source is unavailable, so use the cached record, but verify it again. Otherwise an
+            # attacker who can block the source could keep a revoked key in use.
             _log.warning("a key record can't be renewed", name=name, reason=str(error))
             return self._accept(name, known.record, known.fetched_ms)
         return self._accept(name, record, self._clock())
@@ -270,7 +291,8 @@ class Directory:
             member = group.member(identity.name)
             if member is not None and member.secret is not None:
                 if member.secret.key_id not in identity.keyring:
-                    identity.keys.reload()  # a new period, or another process has made that key
+                    # A new key period has begun, or another process has created the key.
+                    identity.keys.reload()
                 own = identity.keyring.find(member.secret.key_id)
                 opened = open_keys(group, identity.name, member.secret, own)
                 keyring = Keyring(each.opener() for each in opened if fips.allows(each.suite))
@@ -278,12 +300,13 @@ class Directory:
         former = self._known.get(name, found)
         self._known[name] = found
         if ids.group_owner(name) and (former.key, former.members) != (key, found.members):
-            self.generation += 1  # a removed member can open the data keys that are in use
+            # Replace the data keys in use, because a removed member can open them.
+            self.generation += 1
         return found
 
 
 def open_directory(identity: Identity | str | Path, keys: str | Path | Directory) -> Directory:
-    """Return the directory of `identity` for the records at `keys`: see `source_of`."""
+    """Return a `Directory` for `identity` that reads the records at `keys` (see `source_of`)."""
     if isinstance(keys, Directory):
         return keys
     who = identity if isinstance(identity, Identity) else load_identity(identity, None)

@@ -1,8 +1,8 @@
 """Warns before a key record, a CRL or the identity's own certificate expires.
 
-Sealing stops when one of them expires. A broker's clients renew their records and CRLs by
-themselves, but a folder or a web server has only what somebody exports to it. So the warnings and
-the errors name that step.
+Sealing stops when one of them expires. A broker's clients renew their records and CRLs
+automatically, but a folder or a web server has only what somebody exports to it. So the warnings
+and errors tell the user to export again.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ _log = get_logger("amqp")
 
 
 class Expiry(NamedTuple):
-    """When something that sealing needs expires."""
+    """The expiry date of a key record, a CRL or a certificate."""
 
     kind: str
     """``key_record``, ``revocation_list`` or ``certificate``."""
     name: str
     """The client, the group, or the id of a CRL's CA."""
     title: str
-    """What a sentence calls it."""
+    """The name to use for it in a warning, such as "the key record of 'bob'"."""
     end_ms: int
     notice_ms: int
-    """How long before its end the warnings begin."""
+    """How long before the expiry the warnings begin."""
     remedy: str
 
     def warning(self, at_ms: int) -> str | None:
@@ -50,14 +50,18 @@ class Expiry(NamedTuple):
 
 
 class ExpiryWatch:
-    """The expiry dates that one identity depends on. Threads may share it."""
+    """Tracks the expiry dates that one identity depends on, and logs warnings. It is
+    thread-safe.
+    """
 
     def __init__(self, identity: Identity, *, exported: bool) -> None:
-        """`exported`: the records come from a folder or a web server, and not from a broker."""
+        """`exported` is true if the records come from a folder or a web server, not from a
+        broker.
+        """
         self._identity = identity
         self._exported = exported
         self._own: list[Expiry] = []
-        """The identity's certificate and CRLs."""
+        """The expiry dates of the identity's certificate and CRLs."""
         self._records: dict[str, Expiry] = {}
         self._noted_ms: dict[str, int] = {}
         self._warned_ms: dict[tuple[str, str], int] = {}
@@ -87,7 +91,7 @@ class ExpiryWatch:
                 client = keyrecord.parse(record).record
                 begin_ms, end_ms = client.not_before_ms, client.not_after_ms
         except KeyRecordMalformed:
-            return  # whoever uses the record reports that
+            return  # the code that uses the record reports this
         notice_ms = min(KEY_RECORD_WARNING * 1000, (end_ms - begin_ms) // 4)
         title = f"the key record of {name!r}"
         expiry = Expiry("key_record", name, title, end_ms, notice_ms, self._record_remedy(name))
@@ -103,15 +107,20 @@ class ExpiryWatch:
             self._warn(expiry)
 
     def record_error(self, name: str, error: KeyRecordExpired) -> KeyRecordExpired:
-        """Return the error to raise for an expired record. `error` assumes a broker, so its advice
-        lacks the export."""
+        """Return the error to raise for an expired record.
+
+        The advice in `error` assumes a broker. For exported records, return an error that also
+        mentions the export.
+        """
         known, now = self._records.get(name), now_ms()
         if not self._exported or known is None or now < known.end_ms:
             return error
         return KeyRecordExpired(known.warning(now))
 
     def crl_error(self, error: RevocationListStale) -> RevocationListStale:
-        """Return the error to raise for an unusable CRL, like `record_error`."""
+        """Return the error to raise for an unusable CRL. For exported records, it says how to
+        export a new CRL.
+        """
         now = now_ms()
         for crl in self._identity.verifier.revocation_lists:
             if self._exported and crl.has_expired(now):

@@ -5,9 +5,9 @@
     body  = "CMQA" | u8 version | u8 flags | u32 length | key batch | u32 clock | u64 number
             | ciphertext | signature | u16 length of the signature
 
-The key batch is an ordinary sealed batch. Its session key gives the messages' key, together with a
-hash of the whole batch. So a receiver of the batch, who has its session key too, can't put the
-messages under a batch of its own and pass for their sender.
+The key batch is an ordinary sealed batch. The messages' key is derived from its session key and a
+hash of the whole batch. A receiver of the batch knows the session key too. The hash keeps that
+receiver from attaching the messages to a batch of its own, and so posing as their sender.
 
 This module has no clock and no files: callers give it times and keys.
 """
@@ -43,12 +43,14 @@ AMQP_KEY_BATCH: Final = 64 * limits.KIB
 MAGIC: Final = b"CMQA"
 VERSION: Final = 1
 SIGNED: Final = 1
-"""The flag of messages with a signature of their own."""
+"""The flag that marks a message with its own signature."""
 
 SERVER_NAMED: Final = "amq.gen-"
 """The prefix of queue names that RabbitMQ chooses. No client can declare such a queue."""
 DIRECT_REPLY: Final = "amq.rabbitmq.reply-to"
-"""RabbitMQ's queue for direct replies. It adds two words to make a connection's address."""
+"""RabbitMQ's pseudo-queue for direct replies. RabbitMQ appends two words to this name to form a
+connection's reply address.
+"""
 
 _LABEL: Final = b"CipherMQ/2 amqp\0"
 _SIGNATURE_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 amqp message\0"
@@ -63,16 +65,16 @@ class MessageKey(NamedTuple):
 
     cipher: AESGCM
     key_id: bytes
-    """The first part of the ids of its messages."""
+    """The key's id, with which the id of each message under this key begins."""
 
 
 def new_session_key(size: int) -> bytes:
-    """A new random session key for a key batch."""
+    """Return a new random session key for a key batch."""
     return secrets.token_bytes(size)
 
 
 def derive(key_batch: bytes, session_key: bytes) -> MessageKey:
-    """The key of the messages that name `key_batch`."""
+    """Derive the key that encrypts the messages which carry `key_batch`."""
     digest = hashlib.sha256(key_batch).digest()
     key = HKDF(algorithm=hashes.SHA256(), length=32, salt=None, info=_LABEL + digest)
     return MessageKey(AESGCM(key.derive(session_key)), digest[:_KEY_ID_SIZE])
@@ -83,7 +85,7 @@ class Plain(NamedTuple):
 
     sent_ms: int
     route: bytes
-    """Exchange and routing key: see `route`."""
+    """The exchange and the routing key, encoded by the function `route`."""
     properties: bytes
     """The properties in AMQP's encoding."""
     content: bytes
@@ -104,11 +106,12 @@ os.register_at_fork(after_in_child=_Forks.add)
 
 
 class DataKey:
-    """Seals messages. Threads may share one; after a fork the child can't use it.
+    """A key that seals many messages. Threads may share it, but a forked child process can't use
+    it.
 
-    The nonce is a clock and a number. The number alone makes it unique. The clock is there for a
-    virtual machine that is started twice from one snapshot, where both would continue with the same
-    number.
+    The nonce consists of a clock value and a message number. Normally the number alone makes it
+    unique. The clock is for a virtual machine that is started twice from one snapshot, because both
+    copies would continue with the same number.
     """
 
     __slots__ = ("_cipher", "_forks", "_head", "_lock", "_next", "created_ms", "key_id")
@@ -130,8 +133,9 @@ class DataKey:
         return self._head
 
     def usable(self, now_ms: int) -> bool:
-        """Whether another message may be sealed with it: it is this process's own, and not too old
-        or used too often."""
+        """Return whether the key may seal another message. It may not if it is too old, has sealed
+        too many messages, or was inherited through a fork.
+        """
         return (
             self._next < AMQP_KEY_MESSAGES
             and 0 <= now_ms - self.created_ms < AMQP_KEY_LIFETIME * 1000
@@ -139,8 +143,9 @@ class DataKey:
         )
 
     def seal(self, now_ms: int, route: bytes, properties: bytes, content: bytes) -> bytes:
-        """The body of a sealed message, without its signature. `route`: exchange and routing key
-        as two short strings."""
+        """Encrypt a message, and return the sealed body without a signature. `route` holds the
+        exchange and the routing key as two short strings.
+        """
         with self._lock:
             number = self._next
             self._next = number + 1
@@ -182,7 +187,7 @@ def head_of(body: bytes) -> bytes:
 
 
 def key_batch_of(head: bytes) -> bytes:
-    """The key batch in a head."""
+    """Return the key batch that a message's head contains."""
     return head[_HEAD.size :]
 
 
@@ -192,7 +197,7 @@ def is_signed(head: bytes) -> bool:
 
 
 def open_message(key: MessageKey, head_size: int, body: bytes) -> Plain:
-    """Open a body without signature. Raises `BodyRefused`."""
+    """Decrypt a sealed body from which any signature has been removed. Raises `BodyRefused`."""
     start = head_size + _NONCE_SIZE
     if len(body) < start + _TAG_SIZE:
         raise BodyRefused("the message ends within its head")
@@ -201,7 +206,7 @@ def open_message(key: MessageKey, head_size: int, body: bytes) -> Plain:
         plain = key.cipher.decrypt(nonce, body[start:], body[:6])
     except InvalidTag:
         raise BodyRefused("the message can't be decrypted: some byte was changed") from None
-    # Whoever sealed this knows the key, and can still be faulty.
+    # Decryption proves only that the sender knew the key. The content can still be malformed.
     try:
         exchange_end = 9 + plain[8]
         key_end = exchange_end + 1 + plain[exchange_end]
@@ -220,12 +225,12 @@ def open_message(key: MessageKey, head_size: int, body: bytes) -> Plain:
 
 
 def with_signature(sealed: bytes, signature: bytes) -> bytes:
-    """The whole body of a message with a signature of its own."""
+    """Append a signature and its length to a sealed body."""
     return b"".join((sealed, signature, len(signature).to_bytes(2, "big")))
 
 
 def split_signature(body: bytes) -> tuple[bytes, bytes]:
-    """A signed body without its signature, and the signature. Raises `MalformedBatch`."""
+    """Split a signed body into the sealed part and the signature. Raises `MalformedBatch`."""
     length = int.from_bytes(body[-2:], "big")
     if not 0 < length <= limits.MAX_SIGNATURE or length + 2 > len(body):
         raise MalformedBatch("the message has no signature, although its head says so")
@@ -238,13 +243,14 @@ def signed_bytes(sealed: bytes) -> bytes:
 
 
 def route(exchange: bytes, routing_key: bytes) -> bytes:
-    """Exchange and routing key, as `DataKey.seal` takes them. Raises `ValueError`."""
+    """Encode an exchange and a routing key for `DataKey.seal`. Raises `ValueError`."""
     return b"".join(bytes([len(part)]) + part for part in (exchange, routing_key))
 
 
 def without_chosen_part(name: str) -> str:
-    """A queue's name or a reply address, with a placeholder for each word that RabbitMQ chooses.
-    Only a wildcard matches the placeholder."""
+    """Replace the parts that RabbitMQ generates in a queue name or reply address by placeholders.
+    In a pattern, only a wildcard matches a placeholder.
+    """
     if name.startswith(SERVER_NAMED):
         return f"{SERVER_NAMED}\0"
     if name == DIRECT_REPLY or name.startswith(f"{DIRECT_REPLY}."):
@@ -253,6 +259,6 @@ def without_chosen_part(name: str) -> str:
 
 
 def split_route(route: bytes) -> tuple[str, str]:
-    """The exchange and the routing key of a route."""
+    """Decode a route into its exchange and its routing key."""
     end = 1 + route[0]
     return route[1:end].decode(errors="replace"), route[end + 1 :].decode(errors="replace")

@@ -10,7 +10,7 @@ AMQP_REFRESH: Final = 30.0
 """How often a sealing proxy looks for renewed certificates, CRLs and group records, in seconds."""
 
 AMQP_MAX_AGE: Final = 30 * DAY
-"""Older sealed AMQP messages are refused, unless a rule says otherwise."""
+"""The default maximum age of a sealed AMQP message. Older messages are refused."""
 
 AMQP_MESSAGE: Final = 128 * MIB
 """Maximum size of a message to seal or open, since all of it is in memory. RabbitMQ has the same

@@ -36,17 +36,20 @@ from ciphermq.errors import (
 from ciphermq.protocol import envelope
 
 AMQP_KEY_SPAN: Final = 3600
-"""A message's time is within this many seconds of its data key's. So a leaked key can't forge
-messages with later times."""
+"""The most seconds by which a message may be younger than its data key. So a leaked key can't be
+used to forge messages with later times.
+"""
 
 AMQP_KNOWN_KEYS: Final = 1024
-"""Maximum data keys that a consumer caches for a queue. Each has 2 KiB or more."""
+"""Maximum data keys that a consumer caches for a queue. Each takes 2 KiB or more."""
 
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 _SPAN_MS: Final = AMQP_KEY_SPAN * 1000
 _MAX_WARNED: Final = 64
-"""Maximum other queues that an opener warns about. A dead-letter queue can serve many."""
+"""The most other queues for which an opener warns that it has accepted their messages. A
+dead-letter queue can serve many queues.
+"""
 
 _log = get_logger("amqp")
 
@@ -61,18 +64,23 @@ class ReceivedAmqp(NamedTuple):
         id: An id that only duplicates share, whoever the senders are. Empty if the message was not
             sealed.
         sender: The publisher's client id. Empty if the message was not sealed.
-        exchange: The exchange that the publisher has sealed; without a seal, the reported one.
-        routing_key: The routing key that the publisher has sealed; without a seal, the reported
-            one.
+        exchange: The exchange that the publisher named inside the seal. For an unsealed message,
+            the exchange that RabbitMQ reported.
+        routing_key: The routing key that the publisher named inside the seal. For an unsealed
+            message, the routing key that RabbitMQ reported.
     """
 
     body: bytes
     properties: dict[str, Any]
-    """As published, with RabbitMQ's own headers, ``x-ciphermq-id`` and ``x-ciphermq-sender``."""
+    """The published properties, plus RabbitMQ's own headers,
+    ``x-ciphermq-id`` and ``x-ciphermq-sender``.
+    """
     id: str
-    """Equal for duplicates only, whoever the senders are. Empty if the message was not sealed."""
+    """An id that only duplicates share, even across senders. Empty if the message was not
+    sealed.
+    """
     sender: str
-    """Empty if the message was not sealed."""
+    """The publisher's client id. Empty if the message was not sealed."""
     exchange: str
     """The exchange and the routing key are those that the sender has sealed."""
     routing_key: str
@@ -94,15 +102,20 @@ class KnownKey(NamedTuple):
     head_size: int
     sender: str
     signer: SignerInfo | None
-    """Checks the signatures of messages that have one."""
+    """The sender's signing key if messages under this data key are signed, and otherwise None."""
     created_ms: int
     added: bytes
-    """The header with the sender, and the beginning of the one with the id."""
+    """Encoded headers to add to each delivery: the sender's header, and the start of the id
+    header.
+    """
 
 
 class _KeyCache:
-    """The data keys that were checked in one state of the directory. It is replaced as a whole, so
-    that a thread whose checks began before a revocation can't add its key to the next cache."""
+    """The data keys that were checked in one state of the directory.
+
+    When that state changes, the whole cache is replaced. So a thread whose checks began before a
+    revocation adds its key only to the old cache.
+    """
 
     __slots__ = ("expires", "keys", "last", "state")
 
@@ -128,11 +141,11 @@ class AmqpOpener:
         vhost: The virtual host that the messages were published in.
         required: Refuse messages that are not sealed.
         signed: Refuse sealed messages without a signature of their own.
-        unchanged: Refuse messages that RabbitMQ reports with another exchange or routing key than
-            the sealed one, and those that were sent directly to another `queue`.
+        unchanged: Refuse messages that RabbitMQ reports with a different exchange or routing key
+            from the sealed one, and messages that were sent directly to a queue other than `queue`.
         max_age: Refuse older messages. None accepts any age.
-        queue: The queue that the messages come from. Without it, RabbitMQ can bring a message of
-            the same rule from another queue unnoticed.
+        queue: The queue that the messages come from. Without it, RabbitMQ could deliver a message
+            that was sealed under the same rule for another queue, and the opener wouldn't notice.
         other_vhosts: Further virtual hosts whose messages a shovel or federation brings here.
 
     Raises:
@@ -253,13 +266,14 @@ class AmqpOpener:
     def knows(self, head: bytes, known: KnownKey) -> bool:
         """Internal: check that a data key is still in the cache.
 
-        `known`: the key that `find` returned for it. Returns whether `find` would return it again.
+        `known` is the key that `find` returned for `head`. Returns whether `find` would return it
+        again.
         """
         cache = self._cache
         return not self._is_stale(cache) and cache.keys.get(head) is known
 
     def times(self, known: KnownKey) -> tuple[int, int]:
-        """Internal: compute the times that a message under a data key may have now.
+        """Internal: compute the range of send times that are acceptable now under a data key.
 
         Returns the earliest and the latest time, in milliseconds since 1970.
         """
@@ -272,9 +286,9 @@ class AmqpOpener:
     def learn(self, body: bytes) -> KnownKey:
         """Internal: verify and open a message's data key, and cache it for five minutes.
 
-        After that, certificates, CRLs, records and groups may have changed. This may wait for key
-        records or a token. Returns the key. Raises `BatchError` or `ReceiverFault` or
-        `CipherMQError`.
+        The cache expires because certificates, CRLs, records and groups can change. This method may
+        wait for key records or a hardware token. Returns the key. Raises `BatchError`,
+        `ReceiverFault` or another `CipherMQError`.
         """
         cache = self._cache
         if self._is_stale(cache):
@@ -287,8 +301,8 @@ class AmqpOpener:
             raise BadSignature("the message has no signature of its own, which the rule requires")
         batch = amqp_format.key_batch_of(head)
         header = envelope.parse(batch).header
-        # Checks that need no private key come first. Otherwise an unauthorised sender could stop
-        # this consumer by sealing to a key that it lacks.
+        # Do the checks that need no private key first. Otherwise an unauthorised sender could stop
+        # this consumer by sealing to a key that the consumer lacks.
         self._check_age(header.created_ms + _SPAN_MS, now_ms())
         own_name = self._directory.identity.name
         names = [ref.client for ref in header.receivers]
@@ -343,10 +357,12 @@ class AmqpOpener:
         return OpenedEncoded(plain.content, properties, plain.route)
 
     def check_queue(self, route: bytes, properties: bytes) -> None:
-        """Internal: warn once, or refuse, if a message was sent directly to other queues only.
+        """Internal: detect a message that its sender addressed directly to a different queue.
 
-        The route that RabbitMQ reports proves nothing, since RabbitMQ can report the sealed one.
-        `properties`: the sealed properties, which must be valid. Raises `MessageMoved`.
+        Such a message raises `MessageMoved` if `unchanged` is set, and otherwise causes one
+        warning. Comparing with the route that RabbitMQ reports is not enough, because RabbitMQ
+        could simply report the sealed route. `properties` are the sealed properties, and must be
+        valid.
         """
         queue = self._queue
         if queue is None or route[0] or route == self._direct_route or route in self._warned:
@@ -369,7 +385,9 @@ class AmqpOpener:
             )
 
     def _note_moved(self, route: bytes, reported: bytes) -> bytes:
-        """The headers for a message that comes by another route. Raises `MessageMoved`."""
+        """Return the headers that mark a message which arrived by another route than the sealed
+        one. Raises `MessageMoved` if the rule forbids that.
+        """
         sealed, delivered = amqp_format.split_route(route), amqp_format.split_route(reported)
         if self._unchanged:
             raise MessageMoved(
@@ -379,7 +397,7 @@ class AmqpOpener:
         return property_list.reported_routing(*delivered)
 
     def _is_stale(self, cache: _KeyCache) -> bool:
-        """Whether each data key needs a new check before it is used."""
+        """Return whether the cache is out of date, so that each data key must be checked again."""
         return time.monotonic() > cache.expires or cache.state != self._directory.state
 
     def _verify(self, batch: bytes, receiver: str) -> VerifiedBatch:
@@ -397,7 +415,7 @@ class AmqpOpener:
     def _check(self, known: KnownKey, sent: int) -> None:
         now = now_ms()
         if not -_SKEW_MS <= sent - known.created_ms <= _SPAN_MS:
-            # Somebody who obtained the key later may have written this.
+            # An attacker who obtained the key after its use may have written this message.
             raise BatchTooOld("the message's time is not one at which its data key was in use")
         if sent > now + _SKEW_MS:
             raise BatchFromTheFuture(
@@ -415,7 +433,9 @@ class AmqpOpener:
 
 
 def _route_part(name: str | bytes) -> bytes:
-    """An exchange or a routing key as a short string. pika gives bytes for invalid UTF-8."""
+    """Encode an exchange or a routing key as a short string. pika passes bytes for invalid
+    UTF-8.
+    """
     data = name.encode(errors="surrogateescape") if isinstance(name, str) else name
     data = data[:255]
     return bytes([len(data)]) + data

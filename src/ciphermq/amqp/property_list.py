@@ -24,31 +24,36 @@ ID: Final = b"x-ciphermq-id"
 SENDER: Final = b"x-ciphermq-sender"
 REASON: Final = b"x-ciphermq-reason"
 UNPROVED: Final = b"x-ciphermq-unproved"
-"""Lists the values that RabbitMQ's interceptors added to a delivery, joined by commas."""
+"""A header that lists, joined by commas, the values that RabbitMQ's interceptors have added to a
+delivery. The seal doesn't cover them.
+"""
 _OWN: Final = re.compile(rb"x-ciphermq-", re.IGNORECASE)
-"""The headers with this prefix come from the program that opens a message, and from nobody else.
-Some frameworks ignore the case of header names."""
+"""The prefix of headers that only the program which opens a message may set. It is matched in any
+case, because some frameworks ignore the case of header names.
+"""
 
 WORKING_HEADERS: Final = frozenset(
     {b"CC", b"BCC", b"x-delay", b"x-stream-filter-value", b"x-deduplication-header"}
 )
-"""Headers that RabbitMQ or its plug-ins act on. They are outside the seal as well."""
+"""Headers that RabbitMQ or its plug-ins act on, and that are therefore also sent unencrypted."""
 
 _REPORTED: Final = re.compile(
     rb"x-(death|first-death-(exchange|queue|reason)|last-death-(exchange|queue|reason)"
     rb"|delivery-count|acquired-count|stream-offset|received-from|shovelled|shovelled-by"
     rb"|shovelled-timestamp|stream-filter-value)"
 )
-"""RabbitMQ's own headers: the consumer gets them as RabbitMQ reports them. They are outside the
-seal when an application publishes a message again, since RabbitMQ uses them to detect cycles."""
+"""RabbitMQ's own headers, which the consumer gets as RabbitMQ reports them. When an application
+republishes a message, they are also sent unencrypted, because RabbitMQ uses them to detect cycles.
+"""
 _STAMPS: Final = frozenset({b"timestamp_in_ms", b"x-routed-by"})
 """Headers that RabbitMQ's interceptors add, together with the timestamp property."""
 _FILTER: Final = b"x-stream-filter-value"
 _SPECIAL: Final = re.compile(
     rb"x-(death|first-|last-|deliv|acqui|strea|recei|shove)|(?i:x-ciph)|BCC"
 )
-"""Matches a table that may contain a reserved field: one that a delivery must not take from the
-seal."""
+"""A quick test for whether an encoded table may contain a reserved header, which must not be passed
+from the sealed properties to the consumer.
+"""
 
 _CONTENT_TYPE: Final = 0x8000
 _CONTENT_ENCODING: Final = 0x4000
@@ -79,7 +84,7 @@ def _flags_of(flags: int) -> tuple[int, ...]:
 
 
 def split(encoded: bytes) -> Values:
-    """The values of a property list. Raises `ValueError` when it is not well formed."""
+    """Split a property list into its encoded values. Raises `ValueError` if it is malformed."""
     if len(encoded) < 2:
         raise ValueError("it has no flags")
     values: Values = {}
@@ -101,13 +106,15 @@ def split(encoded: bytes) -> Values:
 
 
 def join(values: Values) -> bytes:
-    """The property list with these values."""
+    """Join encoded values into a property list."""
     parts = [value for flag in _ORDER if (value := values.get(flag)) is not None]
     return b"".join((sum(values).to_bytes(2, "big"), *parts))
 
 
 class _Layout(NamedTuple):
-    """The offsets of a property list's headers. Without headers, both are where they would be."""
+    """The offsets at which a property list's headers begin and end. If there are no headers, both
+    give the place where they would be.
+    """
 
     headers: int
     headers_end: int
@@ -140,22 +147,25 @@ _NO_HEADERS: Final = -2
 
 @lru_cache(1024)
 def _steps(flags: int) -> tuple[int, ...]:
-    """Describe the values after these flags: 0 for a short string, the size of a fixed-size value,
-    or a negative number for the headers."""
+    """Return the layout of the values that these flags announce. Each entry is 0 for a short
+    string, the size of a fixed-size value, or a negative number for the headers.
+    """
     strings = [0 for flag in _flags_of(flags) if flag > _HEADERS]
     rest = [_SIZES.get(flag, 0) for flag in _flags_of(flags) if flag < _HEADERS]
     return (*strings, _HAS_HEADERS if flags & _HEADERS else _NO_HEADERS, *rest)
 
 
 _SEEN_OUTSIDE: Final = _REPLY_TO | _EXPIRATION | _USER_ID
-"""Properties that need the slow path, because copying them is not enough."""
+"""Properties that need special handling, so that a list with one of them takes the slow path."""
 _BYTES: Final = _DELIVERY_MODE | _PRIORITY
 """The one-byte properties, which follow the headers."""
 
 
 @lru_cache(64)
 def _names(headers: frozenset[bytes]) -> re.Pattern[bytes]:
-    """Finds a table that may have one of these headers, or one of RabbitMQ's own."""
+    """Return a pattern that matches an encoded table if it may contain one of these headers, or a
+    reserved header.
+    """
     return re.compile(b"|".join([*map(re.escape, sorted(headers)), _SPECIAL.pattern]))
 
 
@@ -163,15 +173,16 @@ _PLAIN: Final = {_CONTENT_TYPE: bytes([len(CONTENT_TYPE)]) + CONTENT_TYPE.encode
 
 
 _SMALL: Final = 256
-"""Results for lists up to this length are cached, since many programs always publish the same
-one."""
+"""Results are cached for property lists up to this length, because many programs always publish the
+same properties.
+"""
 
 
 def outside(encoded: bytes, open_headers: frozenset[bytes] = WORKING_HEADERS) -> bytes:
-    """Return the published properties that RabbitMQ may read. Raises `ValueError` for all that
-    `delivered` would refuse.
+    """Return the published properties that RabbitMQ may read. Raises `ValueError` for any property
+    list that `delivered` would refuse.
 
-    `open_headers`: names of the headers that stay readable.
+    `open_headers` names the headers that stay readable.
     """
     if len(encoded) <= _SMALL:
         return _outside_small(encoded, open_headers)
@@ -190,7 +201,8 @@ def _outside(encoded: bytes, open_headers: frozenset[bytes]) -> bytes:
         if flag & _OUTSIDE:
             values[flag] = value
         elif flag == _REPLY_TO:
-            # RabbitMQ replaces this address by that of the connection, and only in this place.
+            # RabbitMQ replaces the direct reply address by the connection's own address. It can do
+            # that only if the property is readable.
             if value[1:] == _DIRECT_REPLY:
                 values[flag] = value
         elif flag == _HEADERS:
@@ -210,12 +222,16 @@ _ORDINARY: Final = {
     flags: (flags | _CONTENT_TYPE).to_bytes(2, "big") + _PLAIN[_CONTENT_TYPE]
     for flags in (0, _DELIVERY_MODE, _PRIORITY, _BYTES)
 }
-"""The beginning of most lists that `outside` makes."""
+"""The start of the list that `outside` returns on its fast path, by the one-byte properties that
+are set.
+"""
 
 
 @lru_cache(1024)
 def _reports_nothing(outer: bytes) -> bool:
-    """Whether RabbitMQ's properties have nothing that a consumer must get."""
+    """Return whether the unencrypted properties hold nothing that must be passed to the
+    consumer.
+    """
     try:
         return not split(outer).keys() & {_HEADERS, _REPLY_TO, _TIMESTAMP, _USER_ID}
     except ValueError:
@@ -223,8 +239,10 @@ def _reports_nothing(outer: bytes) -> bool:
 
 
 def _in_parts(sealed: bytes) -> tuple[bytes, bytes, bytes] | None:
-    """Split a list into what precedes its headers, the headers, and what follows. Return None if
-    the consumer gets a part of it from RabbitMQ instead. Raises `ValueError`."""
+    """Split a sealed property list into the part before its headers, the headers, and the part
+    after them. Return None if it needs the slow path, because some value must come from RabbitMQ.
+    Raises `ValueError`.
+    """
     start, end = _layout(sealed)
     flags = sealed[0] << 8 | sealed[1]
     if flags & _SEEN_OUTSIDE or _SPECIAL.search(sealed, start, end):
@@ -278,9 +296,11 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
     table = b"".join((table, reported, added))
     values[_HEADERS] = len(table).to_bytes(4, "big") + table
     if values.get(_USER_ID) != reports.get(_USER_ID):
-        values.pop(_USER_ID, None)  # RabbitMQ has checked the outer one only
+        # RabbitMQ has validated only the unencrypted user id, and the sealed one differs.
+        values.pop(_USER_ID, None)
     if _EXPIRATION in values and _EXPIRATION not in reports:
-        del values[_EXPIRATION]  # RabbitMQ removes it from dead letters, which would expire again
+        # RabbitMQ removes the expiration from dead letters, so that they don't expire again.
+        del values[_EXPIRATION]
     if values.get(_REPLY_TO, b"")[1:] == _DIRECT_REPLY:
         address = reports.get(_REPLY_TO, b"")
         if address[1:].startswith(_DIRECT_REPLY + b"."):
@@ -289,8 +309,10 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
 
 
 def _reported(outer: bytes, sealed: bytes) -> tuple[bytes, list[str]]:
-    """The fields of RabbitMQ's table that a consumer gets, and the names of the stamps among them.
-    None of them replaces a field in the `sealed` table. Raises `ValueError`."""
+    """Return the encoded headers that the consumer gets from RabbitMQ's `outer` table, and the
+    names of those that interceptors added. None of them replaces a header in the `sealed` table.
+    Raises `ValueError`.
+    """
     check_table(outer)
     found = {f.name: f for f in _fields(outer) if f.name in _STAMPS or _REPORTED.fullmatch(f.name)}
     if any(name in sealed for name in found):
@@ -301,7 +323,7 @@ def _reported(outer: bytes, sealed: bytes) -> tuple[bytes, list[str]]:
 
 
 def copied_to(encoded: bytes, routing_key: bytes) -> bool:
-    """Whether the header CC or BCC of a valid list has this routing key."""
+    """Return whether the CC or BCC header of a valid property list has this routing key."""
     start, end = _layout(encoded)
     for field in _fields(encoded[start + 4 : end]):
         if field.name in (b"CC", b"BCC") and ord(field.type) == _ARRAY:
@@ -315,15 +337,17 @@ def copied_to(encoded: bytes, routing_key: bytes) -> bool:
 
 
 def headers_end(encoded: bytes) -> int:
-    """Where the headers of a valid list end."""
+    """Return the offset at which the headers of a valid property list end."""
     return _layout(encoded).headers_end
 
 
 def plain(encoded: bytes) -> bytes:
-    """The properties of a message that is not sealed, without the headers reserved for the program
-    that opens a message. Raises `BodyRefused`."""
+    """Return the properties to deliver for an unsealed message, with any
+    ``x-ciphermq-`` headers removed. Raises `BodyRefused`.
+    """
     try:
-        # Some client libraries would take bytes behind the last property for further frames.
+        # This also checks the length, because some client libraries would read bytes after the last
+        # property as further frames.
         start, end = _layout(encoded)
         if not _OWN.search(encoded, start, end):
             return encoded
@@ -339,19 +363,22 @@ def plain(encoded: bytes) -> bytes:
 
 
 def with_reason(encoded: bytes, code: str, queue: str, max_size: int) -> bytes:
-    """The properties of a refused message, with the error's code and the queue that it came from.
+    """Return the properties for republishing a refused message, with headers for the error's code
+    and the original queue.
 
-    They have at most `max_size` bytes: the largest headers are left out until they fit, and counted
-    in ``x-ciphermq-dropped-headers``."""
+    The result has at most `max_size` bytes. The largest headers are dropped until it fits, and
+    ``x-ciphermq-dropped-headers`` says how many.
+    """
     try:
         values = split(encoded)
         kept = [f for f in _fields(values.get(_HEADERS, b"")[4:]) if f.name not in _REFUSAL]
     except ValueError:
         values, kept = {}, []
     values.pop(_EXPIRATION, None)
-    values.pop(_USER_ID, None)  # RabbitMQ accepts only the user who publishes
+    values.pop(_USER_ID, None)  # RabbitMQ accepts only the id of the user who publishes
     if values.get(_REPLY_TO, b"")[1:] == _DIRECT_REPLY:
-        del values[_REPLY_TO]  # RabbitMQ accepts it only on a channel that consumes replies
+        # RabbitMQ accepts this address only on a channel that consumes replies.
+        del values[_REPLY_TO]
     text = text_field(REASON, code) + text_field(_QUEUE, queue)
     values[_HEADERS] = _sized(text)
     spare = max_size - len(join(values))
@@ -371,20 +398,22 @@ _REFUSAL: Final = frozenset({REASON, _QUEUE, b"CC", b"BCC"})
 
 
 def text_field(name: bytes, text: str) -> bytes:
-    """An encoded header with a text."""
+    """Encode a header with a text value."""
     value = text.encode()
     return b"".join((bytes([len(name)]), name, b"S", len(value).to_bytes(4, "big"), value))
 
 
 def id_field(key_id: bytes) -> bytes:
-    """The beginning of the header with a message's id: its number follows, as 16 hexadecimal
-    digits."""
+    """Encode the start of the header with a message's id. The caller appends the message's number,
+    as 16 hexadecimal digits.
+    """
     return text_field(ID, key_id.hex() + 16 * "0")[:-16]
 
 
 def reported_routing(exchange: str, routing_key: str) -> bytes:
-    """The headers with the exchange and routing key that RabbitMQ reports, where these are not the
-    sealed ones."""
+    """Encode the headers that give the exchange and routing key that RabbitMQ reports. They are
+    added when these differ from the sealed ones.
+    """
     return b"".join(
         (
             text_field(b"x-ciphermq-reported-exchange", exchange),
@@ -394,8 +423,9 @@ def reported_routing(exchange: str, routing_key: str) -> bytes:
 
 
 def check_table(data: bytes, *, named: bool = True, depth: int = DEPTH_LIMIT) -> None:
-    """Raise `ValueError` unless a table is well formed, with all tables and arrays in it. An array
-    is a table whose fields are not `named`."""
+    """Raise `ValueError` unless a table and everything nested in it is well formed. Pass
+    `named=False` for an array, whose values have no names.
+    """
     if not depth:
         raise ValueError(f"its tables are nested over {DEPTH_LIMIT} deep")
     at, size = 0, len(data)
@@ -439,7 +469,7 @@ def encode_delivered(properties: Mapping[str, Any]) -> bytes:
 
 
 def decode(encoded: bytes) -> dict[str, Any]:
-    """The properties that are set in a valid list, by name."""
+    """Decode a valid property list, and return the properties that are set, by name."""
     return from_encoded(split(encoded))
 
 

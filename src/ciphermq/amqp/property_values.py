@@ -1,9 +1,9 @@
 """A message's properties as Python values, by their names in AMQP, for programs without a proxy.
 
-`to_encoded` takes what pika, aio-pika and py-amqp give and take. `from_encoded` has a value
-for every valid property list, whichever language has sealed it. pamqp does neither for whole
-tables: it refuses bytes, shortens names, rounds floats, and fails at text that is not UTF-8. So it
-gets single values only.
+`to_encoded` accepts the values that pika, aio-pika and py-amqp use. `from_encoded` can decode every
+valid property list, whichever language has sealed it. pamqp can do neither for whole tables: it
+refuses bytes, shortens names, rounds floats, and fails on text that is not UTF-8. So this module
+uses pamqp only for single values.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ _UNENCODABLE: Final = (TypeError, ValueError, OverflowError, struct.error)
 
 
 def to_encoded(properties: Mapping[str, Any]) -> dict[int, bytes]:
-    """The encoded value of each property that is not None, by its flag. Raises `UsageError`."""
+    """Encode each property that is not None or "", and return the values by flag. Raises
+    `UsageError`.
+    """
     values = {}
     for name, value in properties.items():
         flag = flag_of(name)
@@ -66,7 +68,7 @@ def from_encoded(values: Mapping[int, bytes]) -> dict[str, Any]:
 
 
 def flag_of(name: str) -> int:
-    """The flag of a property. Raises `UsageError` for a name that AMQP does not have."""
+    """Return a property's flag. Raises `UsageError` if AMQP has no property of that name."""
     try:
         return _FLAGS[_ALIASES.get(name, name)]
     except KeyError:
@@ -153,7 +155,7 @@ def _array_of(data: bytes) -> list[Any]:
 
 
 def _field_at(data: bytes, at: int) -> tuple[Any, int]:
-    """The value whose type is at `at`, and where it ends."""
+    """Decode the value whose type byte is at `at`. Return the value and the offset after it."""
     kind, begin = data[at : at + 1], at + 1
     if (size := FIXED_FIELDS.get(data[at])) is None:
         begin, size = at + 5, int.from_bytes(data[at + 1 : at + 5], "big")

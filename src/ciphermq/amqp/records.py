@@ -1,11 +1,12 @@
 """Where key records come from: a folder, a web server, or a CipherMQ broker.
 
-None of them is trusted, since every record is signed by its owner. A source can withhold a record,
-or serve an old one to those who have never seen a newer one.
+No source is trusted, and none needs to be, because every record is signed by its owner. But a
+source can withhold a record, or serve an old one to a client that has never seen a newer one.
 
 A folder has ``NAME.pem`` for a client, ``OWNER/SECOND.pem`` for a group, and ``crl.pem``, the
-newest CRL. It may have ``crl.postdated``, of which only the revocations count until its date. A web
-server serves the same paths below its address."""
+newest CRL. It may also have ``crl.postdated``, with CRLs that are dated in the future. Until that
+date, only their revocations count. A web server serves the same paths below its address.
+"""
 
 from __future__ import annotations
 
@@ -54,25 +55,30 @@ T = TypeVar("T")
 
 CRL_FILE: Final = "crl.pem"
 _POSTDATED_FILE: Final = "crl.postdated"
-"""Not part of ``crl.pem``, where earlier releases would use it in place of the valid CRL."""
+"""The file for CRLs that are dated in the future. They can't go into ``crl.pem``, because earlier
+releases would use them in place of the valid CRL.
+"""
 _MAX_CRL_FILE: Final = 4 * limits.MAX_CRL
 """Maximum size of ``crl.pem``, which is text and may contain the CRLs of several CAs."""
 _LABELS: Final = ("CIPHERMQ KEY RECORD", "CIPHERMQ GROUP RECORD")
 
 
 class RecordSource(Protocol):
-    """Gives the newest signed records of clients and groups. Its methods wait: don't call them in
-    an event loop. They raise a `CipherMQError` when the source can't be reached."""
+    """Provides the newest signed records of clients and groups.
+
+    The methods block, so don't call them in an event loop. They raise a `CipherMQError` if the
+    source can't be reached.
+    """
 
     def record(self, name: str) -> bytes:
-        """The record of this client or group, not verified. Raises `UnknownReceiver`."""
+        """Return the unverified record of this client or group. Raises `UnknownReceiver`."""
 
     def revocation_lists(self) -> Sequence[bytes]:
-        """The newest CRLs (DER), not verified."""
+        """Return the newest CRLs in DER, unverified."""
 
 
 def source_of(place: str | Path, identity: Identity) -> RecordSource:
-    """The source at a folder's path, an ``https://`` or ``http://`` address, or a broker's URL."""
+    """Return the record source for a folder's path, an HTTP(S) address, or a broker's URL."""
     text = str(place)
     scheme = urllib.parse.urlsplit(text).scheme
     if scheme in ("http", "https"):
@@ -86,7 +92,7 @@ def source_of(place: str | Path, identity: Identity) -> RecordSource:
 
 
 class FolderRecords:
-    """The files in a folder."""
+    """A record source that reads the files in a folder."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -105,8 +111,8 @@ class FolderRecords:
     def renew_own_record(self, identity: Identity) -> bool:
         """Replace the identity's record in the folder by its newest one; return whether it did.
 
-        An identity that has exported no record gets none. Raises `CipherMQError` if the record
-        can't be signed, and `OSError` if the folder can't be written.
+        Nothing is written if the folder has no record of this identity yet. Raises `CipherMQError`
+        if the record can't be signed, and `OSError` if the folder can't be written.
         """
         path = self._folder / f"{identity.name}.pem"
         if not path.exists():
@@ -132,7 +138,7 @@ class FolderRecords:
 
 
 class WebRecords:
-    """The files below a web address."""
+    """A record source that fetches the files below a web address."""
 
     def __init__(self, address: str) -> None:
         self._address = address.rstrip("/")
@@ -150,7 +156,7 @@ class WebRecords:
 
     def _read(self, url: str, max_size: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
-            # `source_of` has checked that it is an address of the web, and not of a file.
+            # `source_of` has checked that the scheme is http or https, so this can't open a file.
             with urllib.request.urlopen(url, timeout=AMQP_RECORD_TIMEOUT) as answer:  # noqa: S310
                 found: bytes = answer.read(max_size + 1)
                 return found
@@ -164,7 +170,9 @@ class WebRecords:
 
 
 class BrokerRecords:
-    """The records stored at a CipherMQ broker. The identity's own record is registered there."""
+    """A record source that asks a CipherMQ broker, and registers the identity's own record
+    there.
+    """
 
     def __init__(self, url: str, identity: Identity) -> None:
         self._url = url
@@ -196,7 +204,8 @@ class BrokerRecords:
             async with connect(self._url, identity=self._identity) as client:
                 return await work(client)
 
-        # In a thread of its own, since the caller's may have a running event loop.
+        # Run in a separate thread, because the caller's thread may already have a running event
+        # loop.
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(asyncio.run, connected()).result()
 
@@ -247,18 +256,20 @@ def _check_same_ca(identity: Identity, path: Path) -> None:
         signed = keyrecord.parse(_decoded(path.read_bytes(), str(path)))
         identity.verifier.check_signer(signed.chain, now, now)
     except UntrustedSender as error:
-        if type(error) is UntrustedSender:  # its subclasses mean that it has expired, or is revoked
+        # The subclasses mean that our own CA's certificate has expired or is revoked.
+        if type(error) is UntrustedSender:
             raise UsageError(
                 f"{path} belongs to a client called {identity.name!r} that another CA has "
                 "certified: use another folder, or remove that file"
             ) from error
     except CipherMQError:
-        pass  # damaged, or without a current CRL: the new one is better
+        pass  # the old record is damaged, or can't be checked without a current CRL, so replace it
 
 
 def _crls_of_others(identity: Identity, path: Path) -> list[bytes]:
-    """Return a folder's CRLs of other CAs, and install those that are newer than the identity's
-    own."""
+    """Return the CRLs in the file that belong to other CAs. Also install any CRL of our own CA that
+    is newer than the identity's.
+    """
     others = []
     for der in _crls_in(path.read_bytes() if path.exists() else None):
         try:
@@ -272,17 +283,18 @@ def _crls_of_others(identity: Identity, path: Path) -> list[bytes]:
 
 
 def _source_crls(read: Callable[[str], bytes | None]) -> Sequence[bytes]:
-    """A source's CRLs, the postdated ones last. `read` gives the content of a file."""
+    """Return a source's CRLs, the postdated ones last. `read` returns the content of a file."""
     found = list(_published_crls(read(CRL_FILE)))
-    # The file is rare, and some web servers answer 403 for a missing one.
+    # The file rarely exists, and some web servers answer 403 for a missing file. So ignore errors.
     with suppress(CipherMQError):
         found += _crls_in(read(_POSTDATED_FILE))
     return tuple(found)
 
 
 def _published_crls(text: bytes | None) -> Sequence[bytes]:
-    """The CRLs in a source's file. Raises `StoreError` if it has none or is cut short, since a
-    revocation would be missed silently."""
+    """Return the CRLs in the content of ``crl.pem``. Raises `StoreError` if the file exists but has
+    no CRL or is too long, because a revocation would otherwise be missed silently.
+    """
     found = _crls_in(text)
     if text is not None and (not found or len(text) > _MAX_CRL_FILE):
         raise StoreError(

@@ -27,7 +27,7 @@ from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import SESSION_KEY_SIZE
 
 AMQP_KEY_RENEWAL: Final = 600
-"""After this time the next data key is made, while the present one is still used."""
+"""The age in seconds at which a data key's successor is made. The old key is used meanwhile."""
 
 AMQP_FORMER_KEYS: Final = 6
 """Previous data keys that a sender keeps, to open messages that RabbitMQ returns."""
@@ -35,7 +35,7 @@ AMQP_FORMER_KEYS: Final = 6
 
 RULE_HEADER: Final = "rule"
 VHOST_HEADER: Final = "vhost"
-"""The headers of the message in a key batch."""
+"""The names of the headers in a key batch's message, which hold the rule and the virtual host."""
 
 _log = get_logger("amqp")
 
@@ -51,13 +51,15 @@ class SealedMessage(NamedTuple):
 
     body: bytes
     properties: dict[str, Any]
-    """By their names in AMQP: arguments for `pika.BasicProperties` or `aio_pika.Message`."""
+    """The readable properties by their AMQP names, for `pika.BasicProperties` or
+    `aio_pika.Message`.
+    """
 
 
 class _Current(NamedTuple):
     key: DataKey
     state: object
-    """`Directory.state` when the key was made."""
+    """The value of `Directory.state` when the key was made."""
 
 
 class AmqpSealer:
@@ -154,7 +156,8 @@ class AmqpSealer:
         except ValueError as error:
             raise UsageError(f"this message can't be sent by AMQP: {error}") from error
         readable = property_list.decode(outer)
-        if "headers" in readable:  # in the caller's own types, which its AMQP library can encode
+        # Return the caller's own values, whose types its AMQP library can encode.
+        if "headers" in readable:
             readable["headers"] = {
                 name: given["headers"].get(name, value)
                 for name, value in readable["headers"].items()
@@ -165,7 +168,7 @@ class AmqpSealer:
 
     @property
     def key(self) -> DataKey | None:
-        """The current data key; None if `renew` must make one first."""
+        """The current data key, or None if `renew` must make one first."""
         current, now = self._current, now_ms()
         if current is None or current.state != self._directory.state or not current.key.usable(now):
             return None
@@ -189,7 +192,8 @@ class AmqpSealer:
             CipherMQError: The source of key records, or the identity's token, is unavailable.
         """
         with self._renewing:
-            # Many connections may ask at once: the first one makes the key for all.
+            # Many connections may ask at once. The first one makes the key, and the others then
+            # find it.
             return self.key or self._make_key()
 
     def seal_encoded(self, key: DataKey, route: bytes, properties: bytes, content: bytes) -> bytes:
@@ -225,7 +229,8 @@ class AmqpSealer:
         identity = self._directory.identity
         created_ms = now_ms()
         identity.check(created_ms)
-        # An ordinary client would deliver this text if it mistook the batch for a message.
+        # A key batch needs a message. This text explains it, in case a client ever mistakes the
+        # batch for an ordinary one.
         text = f"the data key of sealed AMQP messages under the rule {self.rule!r}".encode()
         headers = {RULE_HEADER: self.rule, VHOST_HEADER: self.vhost}
         session_key = secrets.token_bytes(SESSION_KEY_SIZE)

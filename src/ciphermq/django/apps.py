@@ -21,7 +21,8 @@ class CipherMQConfig(AppConfig):
     verbose_name = "CipherMQ"
 
     def ready(self) -> None:
-        # The test runner migrates after it has switched to the test database.
+        # The test runner migrates just after it has switched to the test database. Disconnecting
+        # then makes CipherMQ's own connections switch too.
         pre_migrate.connect(cleanup.disconnect, sender=self)
         post_migrate.connect(tables.after_migrate, sender=self)
         connection_created.connect(cleanup.install)
@@ -33,12 +34,14 @@ class CipherMQConfig(AppConfig):
 def _prepare_sqlite(connection: Any, **_: object) -> None:
     """Prepare a connection to a SQLite file in which a service has run.
 
-    The service does that itself, but a management command may never import the service's module.
+    A service prepares its connections itself, but a management command may never import the
+    service's module.
     """
     if connection.vendor != "sqlite":
         return
     query = "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_service_schema'"
-    with suppress(connection.Database.Error):  # the application's first query reports it
+    # If the database is unusable, the application's first query reports that.
+    with suppress(connection.Database.Error):
         if connection.connection.execute(query).fetchall():
             from ciphermq.service.sqlite import django_locking
 

@@ -1,8 +1,9 @@
 """Lets Django empty, copy and drop a database that has an Outbox or an Inbox.
 
-`flush`, which also ends each `TransactionTestCase`, knows only tables with models. And PostgreSQL
-neither copies nor drops a test database while one of CipherMQ's own connections is open. Django has
-no signal before any of these steps, so its methods are wrapped for each connection.
+Django's `flush`, which also ends each `TransactionTestCase`, empties only tables that have models.
+And PostgreSQL refuses to copy or drop a test database while one of CipherMQ's own connections is
+open. Django sends no signal before these steps, so this module wraps the methods of each
+connection.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ from ciphermq.client.database.connection import close_all
 from ciphermq.django.tables import APP_LABEL
 
 _OUR_TABLES: Final = {
-    # Tables in a later schema of the search_path may have another application's messages.
+    # Look only in the current schema. Tables in a later schema of the search_path may hold another
+    # application's messages.
     "postgresql": "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname = current_schema()"
     " AND tablename ~ '^ciphermq_(inbox|outbox|service)_' AND tablename !~ '_schema$'",
-    # The relay's one row is made together with its table.
+    # Leave the relay's table alone: its single row is inserted only when the table is created.
     "sqlite": "SELECT name FROM sqlite_master WHERE type = 'table'"
     " AND name REGEXP '^ciphermq_(inbox|outbox|service)_(?!schema$|relay$)'",
 }
@@ -54,7 +56,8 @@ def _sql_flush(
     tables: Sequence[str],
     **options: Any,
 ) -> object:
-    # An application may call this method to empty some of its tables, and must keep its messages.
+    # An application may call this method to empty only some of its tables, and must then keep its
+    # messages. So add our tables only if all of Django's are being emptied.
     introspection = connection.introspection
     everything = introspection.django_table_names(only_existing=True, include_views=False)
     if router.allow_migrate(connection.alias, APP_LABEL) and set(tables) == set(everything):

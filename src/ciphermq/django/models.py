@@ -1,1 +1,3 @@
-"""The tables have no models. Django sends migration signals only to apps with this module."""
+"""Empty, because the tables have no models. Django sends migration signals only to apps that have
+this module.
+"""

@@ -30,24 +30,28 @@ class UpdateTables(Operation):
         return "Create or upgrade the tables of Outbox, Inbox and Service"
 
     def state_forwards(self, app_label: str, state: object) -> None:
-        """There are no models to change."""
+        """Do nothing, because there are no models to change."""
 
     def database_forwards(self, app_label: str, schema_editor: Any, *states: object) -> None:
         connection = schema_editor.connection
         if not belong_in(connection):
             return
-        if schema_editor.collect_sql:  # `sqlmigrate`
+        if schema_editor.collect_sql:  # `sqlmigrate` only prints the SQL
             schema_editor.collected_sql += [tables.sql() for tables in _TABLE_SETS]
         else:
             _update(connection, _migrations(connection))
 
     def database_backwards(self, app_label: str, schema_editor: Any, *states: object) -> None:
-        """Keep the tables: without them, messages would be lost or have their effect again."""
+        """Keep the tables. Without them, messages would be lost or handled twice."""
 
 
 def after_migrate(using: str, plan: object = None, **_: object) -> None:
-    """Upgrade the tables that the project's own migration has just created, and create them in a
-    test database without migrations. `flush` sends the same signal without a `plan`."""
+    """Create or upgrade the tables after `migrate`.
+
+    This upgrades tables that the project's own migration has just created, and creates the tables
+    in a test database that has migrations turned off. `flush` sends the same signal, but without a
+    `plan`, and is ignored.
+    """
     connection = connections[using]
     if plan is None or not belong_in(connection):
         return
@@ -72,8 +76,9 @@ def _update(connection: Any, migrations: Any) -> None:
         for operation in getattr(outer, "database_operations", [outer])
     ]
     for tables in _TABLE_SETS:
-        # A project that is older than this app has `schema_sql()` in a migration of its own. In a
-        # new database, such as that of its tests, that would fail if the tables were there.
+        # A project that is older than this app runs `schema_sql()` in a migration of its own. In a
+        # new database, such as a test database, that migration would fail if the tables already
+        # existed. So leave them to it while it is pending.
         if not any(f"CREATE TABLE ciphermq_{tables.name}_schema" in sql for sql in pending):
             with transaction.atomic(connection.alias):
                 ApplicationSide(tables).create_tables(connection)

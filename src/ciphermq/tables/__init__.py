@@ -8,8 +8,9 @@ one module each, which differ in where a record may be::
     cuckoo       in one of two buckets of eight slots
 
 All three are *open-addressed*: a record is in the array itself, and no pointers lead to it. So a
-look-up touches one or two parts of the file. In Python the number of steps costs more than what
-each does, so the arrays are made for `bytes.find`, `bisect` and `memmove` to search and shift them.
+look-up touches one or two parts of the file. In Python, the number of steps matters more than the
+work in each. So the arrays are laid out for searching and shifting with `bytes.find`, `bisect` and
+`memmove`.
 
 A table is a cache. When its file is not as the last `checkpoint` left it, `open_table` refuses it,
 and its owner rebuilds it from its source.

@@ -1,15 +1,17 @@
 """Cuckoo hashing: a record is in one of two buckets of eight slots each.
 
-Both buckets follow from the key's hash. A search reads the eight tags of the one, then those of the
-other, wherever they are in the file.
+Both buckets follow from the key's hash. Each slot has a tag, which is four bytes of that hash. A
+search reads the eight tags of the first bucket and then those of the second, wherever they are in
+the file.
 
 When both are full, a new record evicts another, which moves to its own other bucket. If that is
 full too, a third record moves, and so on. The shortest such chain is found before anything moves.
-Then the records move, beginning with the last, each into an empty slot. With buckets of eight,
-chains are short up to 95 % full and more.
+Then the records move, beginning with the last, each into an empty slot. With buckets of eight, the
+chains stay short even when the table is 95 % full.
 
-A record that moves needs its other bucket, and only its tag is available. So a bucket and the tag
-give the other one, in both directions: ``other = (tag * odd number - bucket) mod buckets``.
+To move a record, its other bucket must be found from its tag alone, without hashing its key. So
+each bucket is computed from the other one and the tag: ``other = (tag * odd number - bucket) mod
+buckets``.
 """
 
 from __future__ import annotations
@@ -56,11 +58,13 @@ class Cuckoo(Layout):
         self._put(slot, tag, record)
 
     def _evict(self, full: list[int]) -> int:
-        """Return an empty slot in one of two buckets; move others if necessary."""
+        """Return an empty slot in one of the two buckets in `full`, moving other records if
+        necessary.
+        """
         tags, buckets = self._tags, self._slots // _BUCKET
         came_from: dict[int, int] = dict.fromkeys(full, -1)
         """Maps each bucket to the slot from which a record could move there."""
-        for bucket in full:  # grows meanwhile
+        for bucket in full:  # a breadth-first search: the loop appends further buckets to `full`
             first = bucket * _BUCKET
             free = self._free(first, first + _BUCKET)
             if free >= 0:

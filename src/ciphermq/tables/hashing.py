@@ -1,11 +1,12 @@
 """The keyed hash of the tables.
 
-Clients choose ids. Whoever knew the hash could choose ids that all collide, and make every search
-slow (hash flooding). So the hash has a random key, stored only in the table's file.
+Clients choose the ids that are used as keys. A client that knew the hash function could choose ids
+that all collide, and so make every search slow (hash flooding). So the hash has a random secret,
+which is stored only in the table's file.
 
-It is AES: without the key, nobody can tell encrypted blocks from random numbers. OpenSSL encrypts a
-block in a quarter of the time that `hashlib.blake2b` takes, and a thousand blocks at once in a few
-nanoseconds each.
+The hash function is AES: without the secret, nobody can tell encrypted blocks from random numbers.
+OpenSSL encrypts a block in a quarter of the time that `hashlib.blake2b` takes, and a thousand
+blocks at once in a few nanoseconds each.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ class KeyHash:
     """Hashes keys of one size."""
 
     def __init__(self, secret: bytes, key_size: int) -> None:
-        # Each block is encrypted alone: equal keys must have equal hashes.
+        # ECB encrypts each block independently. That is intended: equal keys must have equal
+        # hashes.
         self._encrypt = Cipher(algorithms.AES(secret), modes.ECB()).encryptor().update  # noqa: S305
         self._size = key_size
 
@@ -43,8 +45,8 @@ class KeyHash:
             raise UsageError(f"the keys of this table have {self._size} bytes each")
         if self._size == _BLOCK:
             return [digest for (digest,) in _blocks(self._encrypt(b"".join(keys)))]
-        # Longer keys are encrypted block by block, each combined with the result before (CBC-MAC).
-        # That is safe because all keys have the same length.
+        # Keys of other sizes are encrypted block by block, each block combined with the previous
+        # result (CBC-MAC). That is safe because all keys have the same length.
         state = bytes(_BLOCK * len(keys))
         for at in range(0, self._size, _BLOCK):
             parts = [key[at : at + _BLOCK].ljust(_BLOCK, b"\0") for key in keys]

@@ -52,9 +52,12 @@ class Hopscotch(Layout):
         self._put(free, tag, record)
 
     def _hop(self, free: int) -> int:
-        """Move a record into an empty slot; return the slot that it leaves, or -1."""
+        """Move an earlier record into the empty slot `free`. Return the slot that the record has
+        left, or -1 if no record can move there.
+        """
         first = free - _NEIGHBOURHOOD + 1
-        # A record may be in `free` if its home slot is `first` or later, that is, from this tag on.
+        # A record may move to `free` if its home slot is `first` or later. `least` is the lowest
+        # tag with such a home slot.
         least = -(-(first << 32) // self._slots)
         fits = map(least.__le__, self._tags[first:free])
         slot = next(compress(count(first), fits), -1)

@@ -15,11 +15,11 @@ ORDER: Final = sys.byteorder
 TAG: Final = 4
 EMPTY: Final = bytes(TAG)
 LEAST: Final = (1).to_bytes(TAG, ORDER)
-"""Stands for a tag of zeros, which would be an empty slot."""
+"""The tag that is used in place of a tag of zeros, because zeros mark an empty slot."""
 
 
 class Layout(ABC):
-    """Decides where a record is. A `digest` is the key's hash, 16 random bytes."""
+    """Decides which slot holds a record. A `digest` is the key's hash, which has 16 bytes."""
 
     def __init__(self, file: MappedFile) -> None:
         shape = file.shape
@@ -43,9 +43,9 @@ class Layout(ABC):
 
     @abstractmethod
     def insert(self, digest: bytes, record: bytes) -> None:
-        """Add the record of a key that is not there.
+        """Insert the record of a key that is not in the table yet.
 
-        Raises `TableFull` if there is no slot for it; no other record is lost then.
+        Raises `TableFull` if there is no slot for it. The other records then remain in the table.
         """
 
     def used(self) -> Iterator[int]:
@@ -93,7 +93,8 @@ class Layout(ABC):
                 record = self._records_at + found * self._record
                 if self._map[record : record + self._key_size] == key:
                     return found
-                self.read(found)  # keys rarely share a tag, so check for damage
+                # Another key rarely has the same tag, so check that this record isn't damaged.
+                self.read(found)
             at = window.find(needle, at + 1)
         return -1
 
@@ -108,8 +109,9 @@ class Layout(ABC):
 
 
 class HalfChanged(Layout):
-    """Replaces the layout after an interrupted change, and refuses everything. So no
-    other method has to check for that."""
+    """The layout of a table after an interrupted change. It refuses every operation, so the table's
+    methods need no check of their own.
+    """
 
     @staticmethod
     def sizes(slots: int) -> tuple[int, int]:

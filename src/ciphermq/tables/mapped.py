@@ -18,8 +18,8 @@ counter or checksums differ was changed later, by a writer that crashed or by so
 can't be rolled back, since the kernel writes dirty pages at any time.
 
 **Replacement.** A table that grows or is rebuilt gets a new file. The writer sets a mark in the
-former file, which tells its readers to open the path again. The mark is set before the rename,
-because nobody could open the former file to mark it if the writer were killed after the rename.
+former file, which tells its readers to open the path again. The mark is set before the rename. If
+the writer renamed first and was then killed, nobody could open the former file to mark it.
 
 **A full disk.** The whole file is allocated before it is mapped. A page without space on the disk
 would otherwise end the process with SIGBUS.
@@ -50,17 +50,17 @@ CRC: Final = 4
 """The size of a checksum."""
 HEADER: Final = 4096
 _LIVE: Final = 128
-"""Where the counters begin."""
+"""The offset of the counters in the header."""
 _NOTE: Final = 256
 _MAX_NOTE: Final = HEADER - _NOTE - 2 * CRC
 _RESIDUE: Final = 0x2144DF1C
-"""The CRC-32 of any bytes that are followed by their own, little-endian CRC-32."""
+"""The CRC-32 of any data that is followed by its own little-endian CRC-32. It is a constant."""
 
 # The counters, as indices into `MappedFile.counters`.
 CHANGES: Final = 0
 RECORDS: Final = 1
 REPLACED: Final = 2
-"""1 if another table is at the path now, or is about to be."""
+"""The counter that is 1 if another table has replaced this one at its path, or is about to."""
 _CHECKPOINT: Final = 3
 _CONTENTS: Final = 4
 
@@ -75,7 +75,7 @@ class Shape(NamedTuple):
     tail: int
     """Overflow slots after the last home slot."""
     secret: bytes
-    """The key of the hash."""
+    """The secret of the keyed hash function."""
 
     @property
     def record_size(self) -> int:
@@ -84,7 +84,7 @@ class Shape(NamedTuple):
 
     @property
     def records_at(self) -> int:
-        """Where the records begin."""
+        """The offset in the file at which the records begin."""
         return HEADER + (self.slots + self.tail) * 4
 
     @property
@@ -94,7 +94,9 @@ class Shape(NamedTuple):
 
 
 class MappedFile:
-    """An open table file. Its writer has a lock on it, which ends with the process."""
+    """An open table file. The writer holds a lock on the file, which is released if its process
+    ends.
+    """
 
     def __init__(self, fd: int, path: Path, shape: Shape, *, write: bool) -> None:
         self.path = path
@@ -111,7 +113,7 @@ class MappedFile:
 
     @classmethod
     def create(cls, path: Path, shape: Shape) -> MappedFile:
-        """Make an empty table, which is at `path` only after `publish`.
+        """Create an empty table under a temporary name. `publish` moves it to `path`.
 
         Raises `OSError` on a full disk.
         """
@@ -128,7 +130,9 @@ class MappedFile:
             os.close(fd)
             new.unlink()
             raise
-        made.counters[CHANGES] = 2  # nobody can open it again before a checkpoint
+        # Differs from the checkpoint's counter, so `open_table` refuses the file until the first
+        # checkpoint.
+        made.counters[CHANGES] = 2
         return made
 
     def publish(self) -> None:
@@ -156,7 +160,7 @@ class MappedFile:
             raise
 
     def is_locked(self) -> bool:
-        """Whether another process, or another object here, has it open for writing."""
+        """Return whether a writer has the file open, in this process or in another."""
         try:
             fcntl.flock(self._fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -169,7 +173,7 @@ class MappedFile:
         return os.path.samestat(os.fstat(self._fd), self.path.stat())
 
     def close(self) -> None:
-        """Close the file as it is."""
+        """Close the file without making a checkpoint."""
         for view in (self.counters, self.tags, self._view):
             view.release()
         self.map.close()
@@ -211,8 +215,9 @@ def _new(path: Path) -> Path:
 
 @contextmanager
 def _marked_as_replaced(path: Path) -> Iterator[None]:
-    """Set `REPLACED` in the table at `path`, if there is one. Clear it if the block can't replace
-    the file."""
+    """Set `REPLACED` in the table at `path`, if there is one. Undo that if the `with` block fails
+    to replace the file.
+    """
     try:
         fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
     except (FileNotFoundError, PermissionError):
@@ -222,8 +227,9 @@ def _marked_as_replaced(path: Path) -> Iterator[None]:
         return
     offset = _LIVE + REPLACED * _COUNTER.size
     try:
-        # A table whose header is damaged can still have readers, so any file is marked that the
-        # rename deletes. A file that has a second name lives on, and is marked only as a table.
+        # A table whose header is damaged can still have readers, so mark the file even if it
+        # doesn't look like a table. The exception is a file with a second hard link: it survives
+        # the rename, so it is marked only if it is a table.
         if os.fstat(fd).st_nlink > 1 and os.pread(fd, len(_MAGIC), 0) != _MAGIC:
             yield
             return

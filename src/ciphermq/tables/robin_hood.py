@@ -36,11 +36,13 @@ from ciphermq.tables.limits import TABLE_REACH
 from ciphermq.tables.mapped import MappedFile
 
 _TAIL: Final = 4096
-"""Overflow slots. At 95 % full, a record is never more than a few hundred from home."""
+"""Maximum overflow slots after the last home slot. At 95 % full, a record is never more than a few
+hundred slots from its home slot.
+"""
 _WINDOW: Final = 32
 """Slots that are searched at once. At 95 % full, a record is about ten slots from home."""
 _NONE_BEHIND: Final = 1 << 64
-"""Stands for an empty slot, where a run ends: more than any tag."""
+"""A value above every tag. It stands in for the empty slot at which a run of records ends."""
 
 
 class RobinHood(Layout):
@@ -81,7 +83,9 @@ class RobinHood(Layout):
     def remove(self, slot: int) -> None:
         end = slot + 1
         while True:
-            # A record is in its home slot or after it, so it is at home if its tag is high enough.
+            # Find the first following record that is in its home slot, because the shift stops
+            # there. No record lies before its home slot, so a high enough tag means that the record
+            # is at home.
             some = self._tags[end : end + _WINDOW].tolist()
             least = range(end * self._width, (end + _WINDOW) * self._width, self._width)
             if 0 in some:

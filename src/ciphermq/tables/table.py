@@ -29,8 +29,9 @@ from ciphermq.tables.mapped import (
 from ciphermq.tables.robin_hood import RobinHood
 
 TABLE_TIMEOUT: Final = 1.0
-"""How long a reader waits for the end of a change, which takes microseconds. After that, the writer
-has probably ended in the middle of it."""
+"""How long a reader waits for a change to finish, which normally takes microseconds. After that
+time, the writer has probably died in the middle of the change.
+"""
 
 
 LAYOUTS: Final[dict[str, type[Layout]]] = {
@@ -39,13 +40,15 @@ LAYOUTS: Final[dict[str, type[Layout]]] = {
     "cuckoo": Cuckoo,
 }
 _KINDS: Final = list(LAYOUTS)
-"""Their order is part of the file's format."""
+"""The layouts' names. A file stores an index into this list, so the order must not change."""
 
 
 _COPIED: Final = 4096
 """Records that are copied at once when a table grows."""
 _SPINS: Final = 100
-"""Immediate retries of a reader. After these it sleeps, so that the writer can run."""
+"""How often a reader retries at once. After that it sleeps between retries, so that the writer can
+run.
+"""
 _PAUSE: Final = 0.001
 
 T = TypeVar("T")
@@ -303,8 +306,9 @@ class HashTable(_Table):
         return True
 
     def _interrupted(self) -> None:
-        """Refuse everything from now on if an exception, such as that of Ctrl-C, has come in the
-        middle of a change."""
+        """Make the table refuse all further use if an exception, such as `KeyboardInterrupt`, has
+        interrupted a change.
+        """
         if self._counters[CHANGES] % 2:
             self._layout = HalfChanged(self._file)
 
@@ -410,7 +414,8 @@ class TableReader(_Table):
         while True:
             secret = self._file.shape.secret
             found = [self._consistently(partial(self._find, *each)) for each in self._hashed(keys)]
-            # A table that was created again meanwhile has another secret, so the hashes were wrong.
+            # If the table was created again meanwhile, it has a new secret, and the keys must be
+            # hashed again.
             if self._file.shape.secret == secret:
                 return found
 
@@ -445,8 +450,8 @@ class TableReader(_Table):
 
     def _consistently(self, read: Callable[[], T]) -> T:
         """Retry `read` until the table doesn't change during it, and return its result."""
-        # Between its two readings of the counter, the interpreter runs more instructions than a
-        # processor reorders.
+        # No memory barrier is needed. Between the two readings of the counter, the interpreter runs
+        # far more instructions than a processor can reorder.
         for attempt in range(self._attempts):
             self._follow()
             before = self._counters[CHANGES]

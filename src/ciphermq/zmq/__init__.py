@@ -43,6 +43,6 @@ __all__ = [
     "server_context",
 ]
 
-# The first released names of these classes.
+# The names under which these classes were first released.
 Bounds = SessionLimits
 Times = Timeouts

@@ -1,7 +1,7 @@
 """TLS contexts for ZeroMQ: those of `transport.tls`, with the protocol's name (ALPN).
 
-A faulty certificate is otherwise reported by the *other* side, in few words. So the faults that can
-be seen here are logged here first, to the logger ``ciphermq.zmq``.
+A faulty certificate would be reported only by the *other* side, and in few words. So this module
+logs the faults that it can see, to the logger ``ciphermq.zmq``.
 """
 
 from __future__ import annotations
@@ -166,8 +166,11 @@ def _path(path: PathLike | None) -> Path | None:
 
 
 def _password(key: Path, passphrase: str | None) -> str | None:
-    """The passphrase of the PEM file `key`. An identity's key is encrypted with a random password,
-    which a file beside it holds, encrypted with the user's passphrase (`pki.keyfile`)."""
+    """Return the password that decrypts the PEM file `key`.
+
+    An identity's key is encrypted with a random password. A file beside the key holds that
+    password, encrypted with the user's passphrase (see `pki.keyfile`).
+    """
     wrapped = key.parent / files.WRAPPED
     try:
         encrypted = _ENCRYPTED in key.read_bytes()
@@ -190,7 +193,7 @@ def _password(key: Path, passphrase: str | None) -> str | None:
 
 
 def _warn_of_certificate(path: Path, usage: x509.ObjectIdentifier, whose: str) -> None:
-    # OpenSSL has accepted it, so other oddities are no reason to stop.
+    # OpenSSL has accepted the certificate, so don't fail if this library can't parse it.
     with suppress(*names.UNREADABLE):
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
         _warn(dates.certificate_warning(certificate, f"the certificate in {path}", clock.now_ms()))
@@ -204,7 +207,7 @@ def _warn_of_certificate(path: Path, usage: x509.ObjectIdentifier, whose: str) -
 
 
 def _follow_crl(context: ssl.SSLContext, path: Path | None, authority: Path) -> None:
-    """Log what is wrong with the CRL in `path`; `context` will load newer CRLs from there."""
+    """Warn if the CRL in `path` expires soon, and make `context` load newer CRLs from that file."""
     if path is None:
         return
     with suppress(*names.UNREADABLE):

@@ -1,9 +1,9 @@
 """TLS contexts that load newer CRLs automatically.
 
-A service over ZeroMQ may wait for requests for weeks. If its CRL expires meanwhile, no client
-can connect, so no request would make it read the next CRL. So the context checks the file every
-few seconds while a service uses it, and when a session begins. It ignores CRLs that none of its CAs
-has signed, and `crl_merge` decides about the others.
+A service over ZeroMQ may wait for requests for weeks. If its CRL expires meanwhile, no client can
+connect, so the reload can't depend on requests. So the context checks the file every few seconds
+while a service uses it, and when a session begins. It ignores CRLs that none of its CAs has signed,
+and `crl_merge` decides which of the others to use.
 """
 
 from __future__ import annotations
@@ -34,17 +34,18 @@ class CrlReloadingContext(ssl.SSLContext):
     _path: Path
     _aside_path: Path | None
     _in_files: dict[Path, tuple[tuple[int, int, int], list[RevocationList]]]
-    """Each file's stamp and CRLs when it was last read."""
+    """For each file, its modification time, inode and size when it was last read, and its CRLs."""
     _authorities: Sequence[x509.Certificate]
     _crls: tuple[RevocationList, ...]
     _loaded: set[bytes]
-    """The CRLs in use that OpenSSL has."""
+    """The CRLs, in DER, that are in use and have been loaded into OpenSSL."""
     _next_look: float
     _next_warning: float
 
     def follow(self, path: Path, authority: Path, set_aside: Path | None = None) -> None:
-        """Load newer CRLs from `path`, of the CAs in `authority`. The caller has read both
-        files already, and logged warnings."""
+        """Start watching `path` for newer CRLs of the CAs in the file `authority`. The caller has
+        already read both files, and logged any warnings.
+        """
         self._path = path
         self._authorities = x509.load_pem_x509_certificates(authority.read_bytes())
         self._aside_path, self._in_files = set_aside, {}
@@ -59,8 +60,9 @@ class CrlReloadingContext(ssl.SSLContext):
         return super().wrap_bio(*arguments, **options)
 
     def look_if_due(self) -> None:
-        """`look`, unless that was a moment ago. Sockets call this all the time: see
-        `ClientNames`."""
+        """Call `look` if the polling interval has passed. Sockets call this very often (see
+        `ClientNames`).
+        """
         if time.monotonic() >= self._next_look:
             self.look()
 
@@ -69,7 +71,8 @@ class CrlReloadingContext(ssl.SSLContext):
         now = time.monotonic()
         self._next_look = now + limits.TRUST_POLL
         found = self._read(self._path)
-        # The first CRLs are in use whatever their dates, since the caller has loaded them.
+        # On the first call, the file's CRLs count as in use whatever their dates, because the
+        # caller has already loaded them.
         used = self._crls or found
         if self._aside_path is not None and os.path.exists(self._aside_path):  # noqa: PTH110
             found = found + self._read(self._aside_path)
@@ -91,7 +94,8 @@ class CrlReloadingContext(ssl.SSLContext):
         seen, crls = self._in_files.get(path, (None, []))
         try:
             if (stamp := _stamp(path)) != seen:
-                self._in_files[path] = stamp, crls  # a damaged file is reported once
+                # Note the stamp before parsing, so that a damaged file is reported only once.
+                self._in_files[path] = stamp, crls
                 crls = self._parse(path)
                 self._in_files[path] = stamp, crls
         except (OSError, CipherMQError) as error:
@@ -108,11 +112,11 @@ class CrlReloadingContext(ssl.SSLContext):
         return found
 
     def _load(self) -> None:
-        """Give OpenSSL the CRLs in use that it lacks."""
+        """Load the CRLs in use that OpenSSL doesn't have yet."""
         in_use = {crl.der for crl in self._crls}
         if fresh := in_use - self._loaded:
-            # Not the file itself: OpenSSL would trust a certificate in it. OpenSSL uses the newer
-            # of two valid CRLs, so the old one may stay loaded.
+            # Load a copy with only the CRLs, because OpenSSL would trust any certificate in the
+            # original file. The old CRL can stay loaded: OpenSSL uses the newer of two valid CRLs.
             with tempfile.NamedTemporaryFile() as copy:
                 copy.write(b"".join(pem.block("X509 CRL", der) for der in fresh))
                 copy.flush()
@@ -134,9 +138,9 @@ def _stamp(path: Path) -> tuple[int, int, int]:
 def follow_crls(
     context: ssl.SSLContext, path: Path, authority: Path, set_aside: Path | None = None
 ) -> None:
-    """Have `context`, which has read the CRLs in `path`, load newer ones from there.
+    """Make `context`, which has already read the CRLs in `path`, load newer ones from that file.
 
-    `set_aside`: a file that may appear, with the CRLs that an identity has set aside.
+    `set_aside` is the file in which an identity keeps postdated CRLs. It need not exist yet.
     """
     context.__class__ = CrlReloadingContext
     assert isinstance(context, CrlReloadingContext)  # noqa: S101 - for the type checker

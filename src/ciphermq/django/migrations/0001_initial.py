@@ -1,4 +1,6 @@
-"""The tables of 2.0.0b3. Each later change of them needs another migration like this one."""
+"""Creates the tables of 2.0.0b3. Each later change to them needs another migration like this
+one.
+"""
 
 from django.db.migrations import Migration as BaseMigration
 

@@ -1,4 +1,4 @@
-"""The tables of 2.0.0b4, among them that of a service."""
+"""Upgrades the tables to those of 2.0.0b4, which adds the table of `Service`."""
 
 from django.db.migrations import Migration as BaseMigration
 

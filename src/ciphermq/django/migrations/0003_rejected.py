@@ -1,4 +1,4 @@
-"""The tables of 2.0.0b5, among them that of rejected messages."""
+"""Upgrades the tables to those of 2.0.0b5, which adds the table of rejected messages."""
 
 from django.db.migrations import Migration as BaseMigration
 

@@ -1,2 +1,3 @@
-"""Seals what clients publish, and opens what they consume. Only a proxy with rules for that loads
-it."""
+"""Seals what clients publish, and opens what they consume. A proxy imports this package only if it
+has sealing rules.
+"""

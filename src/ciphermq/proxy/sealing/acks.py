@@ -4,12 +4,12 @@ A delivery can be acknowledged only on its own channel, so the proxy shares that
 client, who must notice nothing:
 
 - A refused message is acknowledged when its copy is stored. Until then the proxy holds any
-  `multiple` acknowledgement from the client that would cover it, and the methods that must follow
-  that one.
+  `multiple` acknowledgement from the client that would cover it, and the methods that must stay
+  behind that acknowledgement.
 - On a transacted channel an acknowledgement takes effect at a commit. While the client's
   transaction is empty, the proxy commits by itself and hides the answer. Otherwise its
   acknowledgement joins the client's transaction, and is sent again after a rollback.
-- RabbitMQ closes the connection if any method arrives while it works on a commit. So the proxy
+- RabbitMQ closes the connection if any method arrives while it is processing a commit. So the proxy
   sends nothing between the client's Commit and its answer.
 """
 
@@ -35,7 +35,9 @@ class ChannelAcks:
     )  # fmt: skip
 
     def __init__(self, number: int, to_broker: list[bytes]) -> None:
-        """`to_broker`: where frames are appended."""
+        """Create the state of channel `number`. Frames for the broker are appended to
+        `to_broker`.
+        """
         self.transacted = False
         self.closed = False
         """Whether the channel is closed or closing: nothing more is sent on it."""
@@ -44,15 +46,19 @@ class ChannelAcks:
         self._refused: set[int] = set()
         """Delivery tags of refused messages that the proxy has not settled yet."""
         self._ready: list[tuple[int, bytes]] = []
-        """The refused messages that can be settled now, each with its frame."""
+        """The refused messages that can be settled now, as pairs of delivery tag and Ack or Reject
+        frame.
+        """
         self._held: deque[bytes] = deque()
-        """The client's held methods, starting with the first that covers a refused message."""
+        """The client's methods that are held back, beginning with the first one that would settle a
+        refused message.
+        """
         self._dirty = False
         """Whether the client has published or acknowledged in the present transaction."""
         self._uncommitted: list[bytes] = []
-        """The proxy's frames in that transaction."""
+        """The proxy's own acknowledgements in the client's current transaction."""
         self._commits: deque[bool] = deque()
-        """Whether each unanswered Commit came from the client."""
+        """For each unanswered Commit, whether the client (and not the proxy) sent it."""
 
     # --- the client -------------------------------------------------------------------------------
 
@@ -68,19 +74,25 @@ class ChannelAcks:
 
     @property
     def holds_close(self) -> bool:
-        """Whether the client's Close is held, so that the broker won't answer it."""
+        """Whether the client's Close is being held back. The broker has not seen it, and won't
+        answer it.
+        """
         return any(payload[:4] == frames.CHANNEL_CLOSE for payload in self._held)
 
     def send(self, payload: bytes) -> None:
-        """Send or hold the client's Ack, Nack, Reject, Recover, Commit, Rollback or Close. Its
-        other frames are still forwarded, because the client may not read until they are sent."""
+        """Forward the client's Ack, Nack, Reject, Recover, Commit, Rollback or Close, or hold it
+        back.
+
+        The client's other frames are never held back, because the client may not read until it has
+        sent them.
+        """
         if self._held or (self._refused and self._covers_refused(payload)):
             self._held.append(payload)
         else:
             self._forward(payload)
 
     def published(self) -> None:
-        """The client has published on this transacted channel."""
+        """Note that the client has published in the current transaction."""
         self._dirty = True
 
     def _covers_refused(self, payload: bytes) -> bool:
@@ -107,7 +119,9 @@ class ChannelAcks:
     # --- the proxy --------------------------------------------------------------------------------
 
     def refuse(self, tag: int) -> None:
-        """Note a delivery that is withheld from the client. `settle` follows."""
+        """Note a delivery that is withheld from the client. The caller settles it later with
+        `settle`.
+        """
         self._refused.add(tag)
 
     def settle(self, tag: int, name: bytes, *, requeue: bool = False) -> None:
@@ -117,7 +131,7 @@ class ChannelAcks:
         self._flush()
 
     def committed(self) -> bool:
-        """The broker has sent CommitOk. Returns whether that answers the client."""
+        """Handle the broker's CommitOk. Return whether it answers a Commit of the client."""
         clients = self._commits.popleft() if self._commits else True
         self._flush()
         return clients

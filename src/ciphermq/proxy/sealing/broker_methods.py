@@ -1,9 +1,10 @@
 """The methods that a broker may send on an open connection, and the exact length of each.
 
 Some client libraries read a method's fields from the socket and ignore the length in its frame.
-Surplus bytes in a frame would be further frames to them, which the proxy has never seen: a message
-that is not sealed, for example. Missing bytes would shift every frame that follows. So a method
-passes only if its fields fill its frame exactly."""
+They would read surplus bytes in a frame as further frames, which the proxy has never checked. A
+broker could smuggle an unsealed message in that way. Missing bytes would shift every frame that
+follows. So a method passes only if its fields fill its frame exactly.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +15,9 @@ from ciphermq.proxy.amqp.frames import CLASS_CONNECTION, FRAME_ERROR
 
 _SHORT: Final = -1
 _LONG: Final = -4
-"""A string, as the negated size of its length prefix. Positive numbers are fixed sizes in bytes."""
+"""In `_FIELDS`, a negative number stands for a string, and gives the size of its length prefix. A
+positive number is a fixed size in bytes.
+"""
 
 _FIELDS: Final[dict[tuple[int, int], tuple[int, ...]]] = {
     (10, 50): (2, _SHORT, 4),  # connection.close

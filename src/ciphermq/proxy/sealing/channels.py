@@ -28,10 +28,10 @@ _log = get_logger("proxy.sealing")
 
 
 class ConsumeRequest(NamedTuple):
-    """A consumer, or a Get."""
+    """A client's Consume or Get, with the rule that its deliveries must meet."""
 
     rule: QueueRule | None
-    """None if deliveries are forwarded unchanged."""
+    """The queue's rule, or None if its deliveries are forwarded unchanged."""
     no_ack: bool
     arguments: bytes = b""
     """The encoded arguments of the Get."""
@@ -50,15 +50,17 @@ class SealedChannel:
         self.gets: deque[ConsumeRequest] = deque()
         """The unanswered Gets."""
         self.declares: deque[bytes] = deque()
-        """The names in the Declares that are not answered yet."""
+        """The queue names in the Declare methods that the broker has not answered yet."""
         self.declared = SERVER_NAMED
-        """The last declared queue, which an empty name means."""
+        """The name of the last declared queue. In AMQP, an empty queue name refers to that
+        queue.
+        """
         self.consumes: deque[bytes] = deque()
-        """The tags in the Consumes that are not answered yet."""
+        """The consumer tags in the Consume methods that the broker has not answered yet."""
 
     @property
     def open(self) -> bool:
-        """Whether neither side has closed it."""
+        """Whether the channel is open, which means that neither side has closed it."""
         return not self.acks.closed
 
 
@@ -73,7 +75,7 @@ class Channels:
         broker_frame_max: int,
         channel_max: int,
     ) -> None:
-        """`broker_frame_max` and `channel_max`: the limits of the connection to the broker."""
+        """`broker_frame_max` and `channel_max` are the limits of the connection to the broker."""
         self.rules = rules
         self.to_broker = to_broker
         self.to_client = to_client
@@ -81,11 +83,15 @@ class Channels:
         self.client: FrameStream
         self.broker: FrameStream
         self.own = 0
-        """The channel that the proxy uses itself; 0: none."""
+        """The number of the channel that the proxy uses itself, or 0 if it has none."""
         self.in_use: set[int] = set()
-        """The client's channels, from its Open until both sides have closed them."""
+        """The numbers of the client's channels, each from its Open until both sides have closed
+        it.
+        """
         self.on_change: Callable[[], None]
-        """Called when a channel number becomes free, or the client opens the proxy's number."""
+        """Called when a channel number becomes free, or when the client wants to open the number
+        that the proxy is using.
+        """
         self._channel_max = channel_max
         self._open: dict[int, SealedChannel] = {}
 
@@ -99,25 +105,28 @@ class Channels:
         return number in self._open
 
     def take_own(self) -> bool:
-        """Choose the proxy's channel, unless the client uses all. Clients count from 1, so it is
-        the highest free one."""
+        """Choose a channel number for the proxy, and return whether one was free. Clients count up
+        from 1, so the proxy takes the highest free number.
+        """
         if len(self.in_use) >= self._channel_max:
             return False
         self.own = next(n for n in range(self._channel_max, 0, -1) if n not in self.in_use)
-        # Neither side's frames on this channel reach the other.
+        # Marking the channel as closing keeps each side's frames on it from reaching the other
+        # side.
         self.broker.closing.add(self.own)
         self.client.closing.add(self.own)
         return True
 
     def release_own(self) -> None:
-        """The proxy's channel is closed."""
+        """Free the number of the proxy's own channel, which has been closed."""
         self.broker.closing.discard(self.own)
         self.client.closing.discard(self.own)
         self.own = 0
 
     def release(self, number: int) -> None:
-        """One side has answered the Close of a client's channel. Its number is free unless the
-        proxy waits for the other side's answer too."""
+        """Note that one side has answered the Close of a client's channel. Free the number, unless
+        the proxy is still waiting for the other side's answer.
+        """
         if number not in self.client.closing and number not in self.broker.closing:
             self.in_use.discard(number)
             self.on_change()
@@ -130,15 +139,20 @@ class Channels:
         self.broker.drop(number)
 
     def close_client(self, number: int, close: bytes) -> None:
-        """Send the client this Close frame, and answer its own Close if the proxy holds one."""
+        """Send the client this Close frame. If the proxy is holding back a Close from the client,
+        answer that too.
+        """
         self.to_client.append(close)
         if self[number].acks.holds_close:
             self.to_client.append(frames.method(number, frames.CHANNEL_CLOSE_OK))
         self.forget(number)
 
     def refuse(self, number: int, reply: int, text: str, method: bytes = b"\0\0\0\0") -> None:
-        """Close a channel on both sides. The client gets the reason, and the `method` at fault. The
-        broker gets neither: a reason can quote what was sealed."""
+        """Close a channel on both sides.
+
+        The client is told the reason and the `method` at fault. The broker is told neither, because
+        the reason can quote sealed content.
+        """
         _log.warning("a channel was closed", vhost=self.rules.vhost, reply=reply, reason=text)
         said = f"{_NAMES[reply]} - {text}"
         if len(said.encode()) > methods.MOST_TEXT:

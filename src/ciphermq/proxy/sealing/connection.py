@@ -16,15 +16,17 @@ from ciphermq.proxy.sealing.rules import VhostRules
 
 
 class SealedConnection:
-    """Both directions. The caller sends `to_broker` and `to_client` after each call, and empties
-    them."""
+    """Both directions of a sealed connection. After each call, the caller sends the frames in
+    `to_broker` and `to_client`, and empties both lists.
+    """
 
     def __init__(
         self, rules: VhostRules, frame_max: int, channel_max: int, broker_frame_max: int = 0
     ) -> None:
-        """`frame_max`: the limit that the client has agreed on. `channel_max`: the broker's limit
-        on this connection. `broker_frame_max`: the broker's limit, if it is lower than the
-        client's."""
+        """`frame_max` is the limit that the client has agreed to. `channel_max` is the broker's
+        limit on this connection. `broker_frame_max` is the broker's frame size, if that is lower
+        than the client's.
+        """
         self.to_broker: list[bytes] = []
         self.to_client: list[bytes] = []
         frame_max = min(frame_max or limits.AMQP_FRAME, limits.AMQP_FRAME)
@@ -36,7 +38,9 @@ class SealedConnection:
 
     @property
     def fault(self) -> AmqpFault | None:
-        """A framing error. The caller sends what is ready, and ends the session."""
+        """The framing error in either direction, if any. The caller then sends the frames that are
+        ready, and ends the session.
+        """
         return self.broker.fault or self.client.fault
 
     def from_client(self, data: bytes) -> None:
@@ -58,6 +62,6 @@ class SealedConnection:
         self._resume_waiting_client()
 
     def _resume_waiting_client(self) -> None:
-        """The client's next frame may have waited for something from the broker."""
+        """Retry the client's next frame, in case it was waiting for something from the broker."""
         if self.client.waits and self.client.work is None:
             self.client.resume()

@@ -1,8 +1,8 @@
 """Handles the frames from the broker, and opens the messages that it delivers.
 
-The broker is the adversary. So the queue that the client asked for decides which rule a delivery
-must meet, and never what the broker reports. A delivery that the client did not ask for closes the
-channel.
+The broker is the adversary. So the rule that a delivery must meet depends on the queue that the
+client asked for, never on what the broker reports. A delivery that the client did not ask for
+closes the channel.
 """
 
 from __future__ import annotations
@@ -40,7 +40,9 @@ class _Delivery(MessageFrames):
     def __init__(
         self, payload: bytes, route_at: int, consumer: ConsumeRequest | None = None
     ) -> None:
-        """`route_at`: where the exchange begins. `consumer`: None for a Return."""
+        """`route_at` is the offset of the exchange in `payload`. `consumer` is None for a
+        Return.
+        """
         self.payload = payload
         self.held = 0
         self.missing = -1
@@ -107,7 +109,8 @@ class BrokerStream(FrameStream):
         if not channel.declares:
             return self._distrust(number, "the broker has answered no Declare")
         asked = channel.declares.popleft()
-        # The application uses the name, to consume from the queue or as the address for replies.
+        # The application will consume from this name or use it as its reply address. So the broker
+        # must not substitute another queue's name.
         if name != asked and (asked or not name.startswith(SERVER_NAMED)):
             return self._distrust(number, "the broker has declared another queue")
         if not asked and not channel.declares:
@@ -116,7 +119,8 @@ class BrokerStream(FrameStream):
 
     def _consumed(self, number: int, payload: bytes) -> bytes | None:
         consumes = self._channels[number].consumes
-        # Client libraries pass deliveries with this tag to the consumer that they requested.
+        # Client libraries route deliveries by the tag in ConsumeOk. So the broker must not
+        # substitute another consumer's tag.
         if not consumes or consumes.popleft() != frames.short(payload, 4)[0]:
             return self._distrust(number, "the broker has named another consumer")
         return None
@@ -152,7 +156,7 @@ class BrokerStream(FrameStream):
     def _expect(
         self, number: int, payload: bytes, route_at: int, consumer: ConsumeRequest | None
     ) -> bytes:
-        """A message follows."""
+        """Prepare for the content frames that follow this method, and forward nothing yet."""
         self.begin(number, _Delivery(payload, route_at, consumer))
         return b""
 
@@ -198,7 +202,8 @@ class BrokerStream(FrameStream):
         except BatchError as refusal:
             self._put_aside(number, message, rule, refusal)
         except CipherMQError as fault:
-            # The fault is local, so close the channel, which requeues the message.
+            # The fault is in this machine, not in the message. Close the channel, which requeues
+            # the message.
             rule.blocked = message.body
             _log.error("a consumer was stopped", queue=rule.queue, reason=str(fault))
             text = f"the messages of this queue can't be opened now: {fault}"
@@ -230,7 +235,7 @@ class BrokerStream(FrameStream):
         known: KnownKey,
         opened: OpenedEncoded,
     ) -> None:
-        """See `note_message`."""
+        """Let further deliveries that resemble this one take the fast path (see `note_message`)."""
         payload, at, consumer = message.payload, message.route_at, message.consumer
         if consumer is None or not opened.route == message.route == payload[at:]:
             return
@@ -255,7 +260,9 @@ class BrokerStream(FrameStream):
         )
 
     def _pass(self, number: int, message: _Delivery) -> None:
-        """Forward a message from a queue without a rule, unless it is sealed."""
+        """Forward a message from a queue without a rule. If the message is sealed, close the
+        channel.
+        """
         if amqp_format.is_sealed(message.body):
             text = (
                 "this queue has sealed messages, and no rule to open them (SEAL CONSUME adds one)"
@@ -282,7 +289,8 @@ class BrokerStream(FrameStream):
             elif amqp_format.is_sealed(message.body):
                 plain = None
         if plain is None or plain.route != message.route:
-            # The application would publish it again, and so seal what the broker has invented.
+            # The application might publish a returned message again, and the proxy would then seal
+            # content that the broker has invented.
             self._distrust(number, "the broker has returned a message that was not published here")
             return
         frames.add_message(
@@ -302,7 +310,8 @@ class BrokerStream(FrameStream):
         if tag:
             channel.acks.refuse(tag)
         if rule.refused_queue is not None:
-            # Only the code: the error's text can quote what was sealed, such as the rule's name.
+            # Add only the error's code, because its text can quote sealed content, such as the
+            # rule's name.
             most = self._channels.broker_frame_max - frames.HEADER_FRAME
             properties = property_list.with_reason(
                 message.properties, refusal.code, rule.queue, most

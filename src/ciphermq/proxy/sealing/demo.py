@@ -64,7 +64,8 @@ class SealedDemo:
         self._identities = {}
         for name in ("shop", "worker"):
             path = self._identities[name] = made.identity(name)
-            url = "cmq://localhost"  # an identity has a broker; this demo needs none
+            # An identity must name a CipherMQ broker, but the demo never uses it.
+            url = "cmq://localhost"
             enrol.create(path, name=name, url=url, authority=authority, now_ms=now_ms())
             export_records(Identity.load(path), self._keys)
         (directory / "shop.py").write_text(_PROGRAM)
@@ -72,10 +73,10 @@ class SealedDemo:
         """The process ids of the proxies and their workers, in the order of their starts."""
 
     def proxy(self, name: str) -> str:
-        """Start that side's proxy; return the address for its application."""
+        """Start the proxy for the side `name`, and return the broker URL for its application."""
         port, control = free_port(), self._directory / f"{name}.control"
         config = control.with_suffix(".toml")
-        # Both sides publish: tasks here, results there. Each can open all of it.
+        # Both sides publish: one sends tasks, the other results. Each can open all messages.
         config.write_text(
             f"""\
 default = {{ backend = "rabbitmq" }}
@@ -125,7 +126,7 @@ required = true
         self._start("worker", "-m", "celery", *words, broker=broker, ready=" ready.")
 
     def seen_by_rabbitmq(self) -> list[dict[str, Any]]:
-        """The waiting messages, as RabbitMQ's management page shows them."""
+        """Return the waiting messages, as RabbitMQ's management page shows them."""
         asked = {"count": 10, "ackmode": "ack_requeue_true", "encoding": "base64"}
         found: list[dict[str, Any]] = []
         deadline = time.monotonic() + START_TIMEOUT
@@ -134,14 +135,14 @@ required = true
         return found
 
     def trace(self) -> None:
-        """Have RabbitMQ copy every message that comes or goes into a queue of its own."""
+        """Make RabbitMQ copy every published or delivered message into a trace queue."""
         self._rabbit.api("PUT", f"queues/%2F/{_TRACE}", {})
         binding = {"routing_key": "#"}
         self._rabbit.api("POST", f"bindings/%2F/e/amq.rabbitmq.trace/q/{_TRACE}", binding)
         self._rabbit.api("PUT", "vhosts/%2F", {"tracing": True})
 
     def traced(self) -> list[bytes]:
-        """All those copies: body, properties and headers."""
+        """Return the traced messages, each as its body followed by its properties."""
         asked = {"count": 10_000, "ackmode": "ack_requeue_false", "encoding": "base64"}
         found = self._rabbit.api("POST", f"queues/%2F/{_TRACE}/get", asked)
         return [
@@ -150,7 +151,7 @@ required = true
         ]
 
     def output(self, name: str) -> str:
-        """A process's output."""
+        """Return what the process `name` has printed so far."""
         return (self._directory / f"{name}.log").read_text(errors="replace")
 
     def _start(

@@ -1,7 +1,8 @@
 """A session's connection to its broker, with sealing and opening in between.
 
-The tunnel writes to it what the client sends, and reads from it what the client gets. It sees the
-same frames as without sealing."""
+The tunnel writes the client's bytes to this endpoint, and reads the bytes for the client from it.
+The tunnel sees the same frames as it would without sealing.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +40,9 @@ class SealingEndpoint(Endpoint):
         self.tls = broker.tls
         self._sealed = sealed
         self._opened = bytearray()
-        """Opened frames that wait to be read for the client."""
+        """Decrypted frames for the client, which `receive` has not returned yet."""
         self._held = False
-        """Whether the client's frames wait in `sealed`."""
+        """Whether `_sealed` is holding back the client's frames."""
         self._client_task: asyncio.Task[None] | None = None
         self._broker_task: asyncio.Task[None] | None = None
 

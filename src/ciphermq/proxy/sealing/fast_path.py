@@ -25,9 +25,9 @@ from ciphermq.proxy.sealing.channels import Channels, ConsumeRequest
 from ciphermq.proxy.sealing.rules import QueueRule
 
 _HEADER_FRAME: Final = Struct(">BHIIQ").unpack_from
-"""Type, channel, length, class and weight, and the body's size."""
+"""Unpacks the start of a header frame: type, channel, length, class and weight, and body size."""
 _BODY_FRAME: Final = Struct(">BBHI").unpack_from
-"""The end of the frame before, type, channel and length."""
+"""Unpacks the previous frame's end byte, and a body frame's type, channel and length."""
 _END: Final = bytes([END])
 _BEFORE_PROPERTIES: Final = 19
 """Bytes of a header frame before its properties; the last 8 are the body's size."""
@@ -35,13 +35,13 @@ _TAG: Final = 9
 """The size of a delivery tag plus the byte with the `redelivered` bit."""
 _NONCE: Final = 12
 _LEAST_SEALED: Final = _NONCE + 16
-"""The nonce and the authentication tag."""
+"""The size of the nonce and the authentication tag together."""
 _NUMBER: Final = 16
-"""Hexadecimal digits of a message's number, at the end of its id."""
+"""The number of hexadecimal digits in a message's number, which ends its id."""
 
 
 class PublishFastPath:
-    """Seals messages that are published to the same place."""
+    """Seals messages that are published on one channel with the same exchange and routing key."""
 
     def __init__(self, channels: Channels, number: int, payload: bytes, sealer: AmqpSealer) -> None:
         """`payload` is the payload of the Publish method."""
@@ -133,7 +133,7 @@ class DeliveryFastPath:
         self._route = payload[route_at:]
         method = frames.method(number, payload[:4], payload[4:])
         self.start = method[: 7 + route_at - _TAG]
-        """The frame up to the delivery tag."""
+        """The Deliver frame up to the delivery tag, with which every matching message begins."""
         header = frames.header(number, properties, 0)
         self._before_size = method[7 + route_at :] + header[: _BEFORE_PROPERTIES - 8]
         self._behind_size = header[_BEFORE_PROPERTIES:] + bytes([BODY]) + number.to_bytes(2, "big")
@@ -141,11 +141,11 @@ class DeliveryFastPath:
         self._fixed = b""
         """The bytes from the route up to the nonce, for messages of `_size` bytes."""
         self._sealed = b""
-        """Route and properties of the last message, as sealed."""
+        """The sealed route and properties of the last message."""
         self._before_number = self._behind_number = b""
-        """The properties that the application gets, around the number at the end of the id."""
+        """The properties for the application, split around the message number that ends the id."""
         self._content = -1
-        """The size of the last content, for which `_front` and `_middle` are made."""
+        """The content size for which `_front` and `_middle` were built."""
         self._front = self._middle = b""
 
     def run(self, data: bytes, at: int, size: int, out: list[bytes]) -> int:
@@ -198,7 +198,9 @@ class DeliveryFastPath:
         )
 
     def _fits(self, data: bytes, at: int) -> bool:
-        """Whether the message differs from the last one only in its size."""
+        """Return whether the message differs from the last one only in its size, and adapt to that
+        size.
+        """
         size_at = at + len(self._before_size)
         size = int.from_bytes(data[size_at : size_at + 8], "big")
         if size == self._size or not len(self._head) + _LEAST_SEALED <= size <= limits.AMQP_FRAME:
@@ -211,7 +213,9 @@ class DeliveryFastPath:
         return data.startswith(self._fixed, at)
 
     def _learn(self, plain: bytes) -> bool:
-        """Use the properties of a message whose route is the reported one."""
+        """Cache the properties of a decrypted message. Return False if it needs the normal path,
+        for example because its sealed route is not the reported one.
+        """
         at = 8 + len(self._route)
         end = at + 4 + int.from_bytes(plain[at : at + 4], "big")
         if not plain.startswith(self._route, 8) or not at + 4 <= end <= len(plain):

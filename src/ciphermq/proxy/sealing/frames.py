@@ -37,12 +37,12 @@ TX_ROLLBACK: Final = b"\x00\x5a\x00\x1e"
 
 _HEAD: Final = Struct(">BHI")
 _HEADER: Final = Struct(">BBHIIQ")
-"""The end of the frame before, and a header frame up to its properties."""
+"""The previous frame's end byte, followed by a header frame up to its properties."""
 _BODY: Final = Struct(">BBHI")
-"""The end of the frame before, and the beginning of a body frame."""
+"""The previous frame's end byte, followed by the start of a body frame."""
 _CLASS_BASIC: Final = 60 << 16
 _HEADER_SIZE: Final = 12
-"""Class, weight and body size in a content header, before the properties."""
+"""The bytes of class, weight and body size, which precede the properties in a content header."""
 _END: Final = b"\xce"
 HEADER_FRAME: Final = 20
 """Bytes of a header frame besides the properties."""
@@ -51,18 +51,18 @@ HEADER_RESERVE: Final = 4096
 
 
 def method(channel: int, name: bytes, arguments: bytes = b"") -> bytes:
-    """A method's frame; `name` is one of the constants above."""
+    """Return a method frame. `name` is one of the constants above."""
     return b"".join((_HEAD.pack(METHOD, channel, len(arguments) + 4), name, arguments, _END))
 
 
 def header(channel: int, properties: bytes, size: int) -> bytes:
-    """The header frame of a message whose body has `size` bytes."""
+    """Return the header frame of a message whose body has `size` bytes."""
     length = _HEADER_SIZE + len(properties)
     return _HEADER.pack(END, HEADER, channel, length, _CLASS_BASIC, size)[1:] + properties + _END
 
 
 def body_head(channel: int, size: int) -> bytes:
-    """The beginning of a body frame of `size` bytes."""
+    """Return the start of a body frame with `size` bytes of payload."""
     return _HEAD.pack(BODY, channel, size)
 
 
@@ -90,14 +90,14 @@ def add_message(
 
 
 def close(channel: int, reply: int, text: str, failed: bytes = b"\0\0\0\0") -> bytes:
-    """A channel's Close; `failed`: the method that it answers."""
+    """Return a Channel.Close frame. `failed` identifies the method that caused it."""
     short = text.encode()[:255].decode(errors="ignore").encode()
     arguments = reply.to_bytes(2, "big") + bytes([len(short)]) + short + failed
     return method(channel, CHANNEL_CLOSE, arguments)
 
 
 def short(data: bytes, at: int) -> tuple[bytes, int]:
-    """The short string at `at`, and where it ends. Raises `ValueError`."""
+    """Return the short string at `at`, and the offset after it. Raises `ValueError`."""
     end = at + 1 + data[at] if at < len(data) else len(data) + 1
     if end > len(data):
         raise ValueError("a field is longer than its frame")

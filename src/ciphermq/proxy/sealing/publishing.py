@@ -111,7 +111,8 @@ class ClientStream(FrameStream):
         channels, payload, sealer = self._channels, message.payload, message.sealer
         channel, properties, body = channels[number], message.properties, message.body
         if sealer is not None:
-            # The key is chosen only now: a receiver may have been revoked while the body came.
+            # Choose the key only now, because a receiver may have been revoked while the body was
+            # arriving.
             if (key := sealer.key) is None:
                 self.work, self._waiting, self.waits = sealer.renew, (channel, message), True
                 return
@@ -154,8 +155,9 @@ class ClientStream(FrameStream):
             return b""
         new = None
         if not tag:
-            # The broker must not choose it: it could name another queue's consumer.
-            # It is random, since clients use their former tags again after a reconnect.
+            # Choose the consumer tag here. If the broker chose it, it could name another queue's
+            # consumer. The tag is random, because clients reuse their former tags after a
+            # reconnect.
             tag = b"ciphermq-" + secrets.token_urlsafe(16).encode()
             new = b"".join((payload[4:tag_at], bytes([len(tag)]), tag, payload[at:]))
         if not payload[at] & _CONSUME_NO_WAIT:
@@ -175,8 +177,9 @@ class ClientStream(FrameStream):
     def _rule_of(
         self, channel: SealedChannel, queue: bytes, method: bytes
     ) -> tuple[bool, QueueRule | None]:
-        """Whether the client may consume from `queue` now, and the queue's rule. If it may not, the
-        channel is closed."""
+        """Return whether the client may consume from `queue` now, and the queue's rule. If the
+        client may not, close the channel.
+        """
         try:
             rule = self._channels.rules.consume(queue or channel.declared)
         except AccessRefused as refusal:
@@ -185,8 +188,10 @@ class ClientStream(FrameStream):
         return rule is None or self._can_open(channel, rule, method), rule
 
     def _can_open(self, channel: SealedChannel, rule: QueueRule, method: bytes) -> bool:
-        """Whether this machine can open the queue's messages. If it can't, each delivery would be
-        requeued until RabbitMQ's delivery limit drops the message."""
+        """Return whether this machine can open the queue's messages, and close the channel if it
+        can't. Otherwise each delivery would be requeued until RabbitMQ's delivery limit drops the
+        message.
+        """
         error, self._error = self._error, None
         if error is not None:
             text = f"the messages of this queue can't be opened now: {error}"
@@ -212,7 +217,7 @@ class ClientStream(FrameStream):
 
     def _open(self, number: int, _payload: bytes) -> bytes | None:
         if number in self._channels.broker.closing:
-            raise Wait  # RabbitMQ allows no Open before its CloseOk
+            raise Wait  # RabbitMQ refuses an Open until it has sent CloseOk for that number
         self._channels.forget(number)
         self._channels.in_use.add(number)
         return None
@@ -227,7 +232,8 @@ class ClientStream(FrameStream):
         """See `FrameStream.on_closing`."""
         channels, method = self._channels, payload[:4] if kind == METHOD else b""
         if number == channels.own:
-            if method == frames.CHANNEL_OPEN:  # the proxy closes its channel first
+            # The proxy is using this number, and must close its own channel first.
+            if method == frames.CHANNEL_OPEN:
                 channels.in_use.add(number)
                 channels.on_change()
                 raise Wait

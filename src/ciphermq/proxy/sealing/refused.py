@@ -1,8 +1,8 @@
 """Puts refused messages into other queues, on a channel of the proxy's own.
 
 A refused message is acknowledged in its queue only when the broker has confirmed the copy. The copy
-is `mandatory`, since RabbitMQ also confirms what no queue takes. Only one copy is in flight at a
-time, so that each answer can be matched to it.
+is `mandatory`, because RabbitMQ also confirms a message that no queue takes. Only one copy is in
+flight at a time, so that each answer can be matched to its copy.
 
 The channel has the highest number that the client doesn't use. When the client opens that number,
 the proxy closes its channel first and takes another one.
@@ -28,8 +28,9 @@ _QUORUM: Final = b"\0\0\0\x18\x0cx-queue-typeS\0\0\0\x06quorum"
 _MANDATORY: Final = b"\x01"
 
 MOST_WAITING: Final = 2**19
-"""Refused messages that wait on one connection, about 300 bytes each beside their content. Only a
-consumer without a prefetch limit can have so many."""
+"""Maximum refused messages that wait on one connection. Each takes about 300 bytes besides its
+content. Only a consumer without a prefetch limit can have so many.
+"""
 
 _log = get_logger("proxy.sealing")
 
@@ -37,10 +38,11 @@ _log = get_logger("proxy.sealing")
 class _Copy(NamedTuple):
     channel: SealedChannel
     tag: int
-    """Its delivery tag; 0: it was acknowledged when it was delivered."""
+    """The delivery tag, or 0 if the delivery needs no acknowledgement."""
     queue: str
-    """Empty if there was no memory for the message. It is then requeued when it reaches the
-    front."""
+    """The queue for the copy. It is empty if there was no memory to keep the message, which is then
+    requeued when its turn comes.
+    """
     properties: bytes = b""
     body: bytes = b""
 
@@ -86,7 +88,9 @@ class RefusedMessages:
         self.proceed()
 
     def proceed(self) -> None:
-        """Take the next step, unless one is in progress or no channel is free."""
+        """Start storing the next refused message, unless one is in progress or no channel is
+        free.
+        """
         channels, waiting = self._channels, self._waiting
         if self._current is not None or self._closing:
             return
@@ -141,7 +145,7 @@ class RefusedMessages:
 
     def _on_close(self, payload: bytes) -> None:
         self._to_broker.append(frames.method(self._channels.own, frames.CHANNEL_CLOSE_OK))
-        if self._closing:  # both sides have closed it, and the broker's CloseOk follows
+        if self._closing:  # both sides have sent Close, so wait for the broker's CloseOk
             return
         self._channels.release_own()
         if self._current is not None:

@@ -52,8 +52,9 @@ class QueueRule:
         stem = queue.encode()[: limits.MAX_PROXY_NAME - len(_REFUSED)].decode(errors="ignore")
         refused = rule.refused or stem + _REFUSED
         self.refused_queue = None if refused.startswith(_RESERVED) else refused
-        """Where refused messages go; None: they are rejected, since such a queue ends with its
-        consumer."""
+        """The queue for refused messages. None if its name would be reserved: the messages are then
+        rejected, since a queue that RabbitMQ has named ends with its consumer.
+        """
         self.blocked: bytes | None = None
         """A message that could not be verified because of a local fault; see `try_again`."""
         self.opened = 0
@@ -62,7 +63,9 @@ class QueueRule:
         """Counts of refused messages, by error code."""
 
     def note_refused(self, refusal: BatchError) -> None:
-        """Count a refused message, and log the first, the tenth, the hundredth…"""
+        """Count a refused message. For each error code, log the first, the tenth, the hundredth and
+        so on.
+        """
         self.refused[refusal.code] += 1
         count = self.refused[refusal.code]
         if str(count).strip("0") == "1":
@@ -76,16 +79,20 @@ class QueueRule:
             )
 
     def try_again(self) -> None:
-        """Open the message that stopped a consumer. Raises as `AmqpOpener.learn` does while this
-        machine still can't verify it."""
+        """Retry the message that stopped a consumer. Raises the errors of `AmqpOpener.learn` if
+        this machine still can't verify it.
+        """
         if (body := self.blocked) is not None:
-            with suppress(BatchError):  # the message's own fault: it will be put aside
+            # The message itself is at fault, and will be moved to the refused queue.
+            with suppress(BatchError):
                 self.opener.learn(body)
             self.blocked = None
 
 
 MAX_PROXY_ROUTES: Final = 4096
-"""Routes (exchange and routing key) and queues for which a sealing proxy caches the rule."""
+"""Maximum routes (exchange and routing key), and maximum queues, whose rule a sealing proxy
+caches.
+"""
 
 
 class VhostRules:
@@ -101,7 +108,7 @@ class VhostRules:
         *,
         strict: bool = False,
     ) -> None:
-        """`strict`: see `SealingSettings.strict`."""
+        """For `strict`, see `SealingSettings`."""
         self.vhost = vhost
         self._strict = strict
         self._publish = tuple(publish)
@@ -143,8 +150,8 @@ class VhostRules:
         neutral = amqp_format.without_chosen_part(routing_key)
         if found is None or neutral == routing_key or found.routing_key == routing_key:
             return found
-        # RabbitMQ chooses the end of a reply address. That must not let it choose the rule, such as
-        # one with no receivers or with different ones.
+        # RabbitMQ generates the end of a reply address. It must not be able to pick an ending that
+        # selects another rule, such as one with no receivers or with different ones.
         meant = next((one for one in rules if matches_topic(one.routing_key, neutral)), None)
         if meant is not found:
             raise NoPublishRule(
@@ -154,9 +161,10 @@ class VhostRules:
         return found
 
     def outer_properties(self, properties: bytes, frame_max: int) -> bytes:
-        """Return the part of a sealed message's properties that RabbitMQ gets, in a frame of at
-        most `frame_max` bytes. Raises `ValueError` for properties that can't be sent, or could not
-        be opened."""
+        """Return the readable properties that RabbitMQ gets with a sealed message. They must fit a
+        frame of `frame_max` bytes. Raises `ValueError` for properties that can't be sent, or that
+        the receiver could not open.
+        """
         if len(properties) > limits.AMQP_FRAME - frames.HEADER_RESERVE:
             raise ValueError("its properties are too long")
         outer = property_list.outside(properties, self.open_headers)
@@ -165,14 +173,16 @@ class VhostRules:
         return outer
 
     def consume(self, queue: bytes) -> QueueRule | None:
-        """The rule of a queue; None: its messages are passed on as they are. With `strict`, a queue
-        without a rule raises `AccessRefused`."""
+        """Return a queue's rule, or None if its messages are forwarded unchanged. In strict mode, a
+        queue without a rule raises `AccessRefused`.
+        """
         try:
             return self._queues[queue]
         except KeyError:
             pass
         name = queue.decode(errors="replace")
-        # RabbitMQ must not choose a more lenient rule by the name that it gives a queue.
+        # RabbitMQ generates some queue names. It must not be able to pick a name that selects a
+        # more lenient rule.
         neutral = amqp_format.without_chosen_part(name) if queue.startswith(SERVER_NAMED) else name
         rule = next(
             (one for one in self._consume if one.queue == name or matches(one.queue, neutral)), None
@@ -199,7 +209,7 @@ class VhostRules:
 
     def _sealer(self, rule: PublishRule) -> AmqpSealer | None:
         if not rule.receivers:
-            if self._strict and not rule.plain:  # a rule from before SEAL STRICT ON
+            if self._strict and not rule.plain:  # the rule was added before SEAL STRICT ON
                 raise NoPublishRule(
                     f"nothing was sent: the rule {rule.name!r} has no receivers, and is not PLAIN"
                 )
@@ -209,7 +219,8 @@ class VhostRules:
                 f"nothing was sent: the rule {rule.name!r} signs each message, and this identity's "
                 "key is on a token, which is too slow for that"
             )
-        key = rule.name, rule.receivers, rule.signed  # a file can give two rules one name
+        # A configuration file can give two rules the same name.
+        key = rule.name, rule.receivers, rule.signed
         if key not in self._sealers:
             try:
                 self._sealers[key] = AmqpSealer(

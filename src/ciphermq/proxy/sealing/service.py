@@ -24,7 +24,7 @@ from ciphermq.proxy.session.endpoint import Endpoint
 
 _MAX_CHANNELS = 65_535
 _MAX_WARNED = 1024
-"""Virtual hosts without rules that a worker warns about. Clients choose their names."""
+"""Maximum virtual hosts without rules that a worker warns about. Clients choose these names."""
 
 _log = get_logger("proxy.sealing")
 
@@ -49,7 +49,7 @@ class SealingService:
         try:
             self._use(self.directory or self._open_directory(), former)
         except CipherMQError as error:
-            # Sessions are refused with this reason: a message that can't be sealed must not be
+            # Refuse sessions with this error, because a message that can't be sealed must not be
             # sent.
             self._error = error
             _log.error("messages can't be sealed", reason=str(error))
@@ -111,10 +111,11 @@ class SealingService:
     def check(
         self, vhost: str, client: Endpoint, listener: Listener, certificate_name: str | None
     ) -> None:
-        """Raise `SessionRefused` for a client that may not read what is opened here, or whose
-        messages would not be sealed although they must.
+        """Raise `SessionRefused` if the client may not read decrypted messages, or if its messages
+        would go unsealed although they must be sealed.
 
-        A login at the broker proves nothing, since the broker's administrators decide who has one.
+        The client's login at the broker is no proof that it may read them, because the broker's
+        administrators decide who has a login.
         """
         if not self.covers(vhost):
             if self.settings.strict:
@@ -138,8 +139,9 @@ class SealingService:
             )
 
     def note_unsealed(self, vhost: str) -> None:
-        """A session has opened in a virtual host without rules. Warn at the first one, since a rule
-        may have a mistyped name."""
+        """Warn about the first session in each virtual host that has no rules, because a rule may
+        have a mistyped vhost name.
+        """
         if vhost not in self.warned and len(self.warned) < _MAX_WARNED:
             self.warned.add(vhost)
             _log.warning(
@@ -149,8 +151,9 @@ class SealingService:
             )
 
     def wrap(self, vhost: str, broker: Endpoint, agreed: Tune, opened: Opened) -> SealingEndpoint:
-        """The connection to a broker, with sealing and opening. `agreed`: the client's limits;
-        `opened` contains the broker's."""
+        """Wrap the connection to a broker, so that messages are sealed and opened. `agreed` has the
+        client's limits, and `opened` the broker's.
+        """
         channel_max = opened.channel_max or _MAX_CHANNELS
         sealed = SealedConnection(
             self.rules[vhost], agreed.frame_max, channel_max, opened.frame_max

@@ -1,5 +1,5 @@
-"""One direction of a connection, frame by frame. Bytes pass only as whole frames that were parsed
-here; after a framing error nothing passes any more, and the session ends.
+"""Handles one direction of a connection, frame by frame. Only whole frames that were parsed here
+are forwarded. After a framing error nothing more is forwarded, and the session ends.
 
 The output depends on the bytes alone, never on how they were split into reads.
 """
@@ -29,12 +29,16 @@ _MOST: Final = {
     BODY: proxy_limits.AMQP_FRAME,
     HEARTBEAT: 0,
 }
-"""The longest payload of each frame type. Some clients would read a heartbeat's as frames."""
+"""The maximum payload of each frame type. A heartbeat may have none, because some clients would
+read its payload as further frames.
+"""
 
 _log = get_logger("proxy.sealing")
 
 MethodHandler = Callable[[int, bytes], bytes | None]
-"""Gets a channel and a method's payload. Returns what to send in its place; None: pass it on."""
+"""A function that takes a channel number and a method's payload. It returns the bytes to send in
+the method's place, or None to forward the method unchanged.
+"""
 
 
 class Wait(Exception):
@@ -50,9 +54,9 @@ class MessageFrames:
         """`payload` is the payload of the method that precedes the message."""
         self.payload = payload
         self.held = 0
-        """Bytes of the body that have come."""
+        """The number of body bytes that have arrived."""
         self.missing = -1
-        """Bytes of the body that are still to come; -1 before the header frame."""
+        """The number of body bytes that are still missing, or -1 before the header frame."""
         self.properties: bytes
         """The properties in AMQP's encoding."""
         self.parts: list[bytes]
@@ -83,7 +87,7 @@ class FastPath(Protocol):
     """A fast path for messages that resemble the previous ones."""
 
     start: bytes
-    """The bytes with which their first frame begins."""
+    """The bytes with which each matching message begins."""
 
     def run(self, data: bytes, at: int, size: int, out: list[bytes]) -> int:
         """Handle the messages from `at` on, and append what is sent to `out`. Return the offset of
@@ -91,7 +95,9 @@ class FastPath(Protocol):
 
 
 class FrameStream(ABC):
-    """Bytes in; frames to `out`. A subclass provides the handlers."""
+    """Parses bytes into frames, and appends the results to `out`. A subclass provides the
+    handlers.
+    """
 
     def __init__(self, out: list[bytes]) -> None:
         self.waits = False
@@ -102,9 +108,11 @@ class FrameStream(ABC):
         """Incomplete messages, by channel. Buffering them keeps the proxy's own frames from landing
         between a message's frames."""
         self._held = 0
-        """Bytes of bodies that are not whole yet."""
+        """The total body bytes of all incomplete messages."""
         self.closing: set[int] = set()
-        """Channels that the proxy has closed, until this side has answered."""
+        """The channels that the proxy has closed, and for which this side has not sent CloseOk
+        yet.
+        """
         self.methods: Mapping[bytes, MethodHandler] = {}
         self._fast_path: FastPath | None = None
         self._like: tuple[object, ...] = ()
@@ -120,7 +128,7 @@ class FrameStream(ABC):
             self.read()
 
     def begin(self, number: int, message: MessageFrames) -> None:
-        """The header and body of `message` come next on this channel. Raises `ValueError`."""
+        """Expect the header and body frames of `message` on this channel. Raises `ValueError`."""
         if number in self.messages:
             raise ValueError("a message begins before the last one has ended")
         self.messages[number] = message
@@ -141,7 +149,9 @@ class FrameStream(ABC):
 
     @abstractmethod
     def check_method(self, number: int, payload: bytes) -> None:
-        """Raise `AmqpFault` for a method that must end the session. This sees every method."""
+        """Raise `AmqpFault` for a method that must end the session. This is called for every
+        method.
+        """
 
     @abstractmethod
     def on_message(self, number: int, message: MessageFrames) -> None:
@@ -156,7 +166,7 @@ class FrameStream(ABC):
         """Handle a frame on a channel in `closing`."""
 
     def read(self) -> None:
-        """Handle the frames that are whole."""
+        """Handle all complete frames in the buffer."""
         self.waits = False
         try:
             self._read()
@@ -193,7 +203,8 @@ class FrameStream(ABC):
                     if data[at + 7 : at + 11] not in methods and number not in closing:
                         at = end
                         continue
-                self._send(data, start, at)  # first, because handlers may send frames too
+                # Forward the preceding frames first, because the handler may send frames too.
+                self._send(data, start, at)
                 start = at
                 if self._handle(number, kind, data[at + 7 : end - 1]):
                     at = end
@@ -208,13 +219,14 @@ class FrameStream(ABC):
         self._data = data[at:]
 
     def _send(self, data: bytes, start: int, end: int) -> None:
-        """Pass on frames that stay as they are."""
+        """Forward `data[start:end]`, which holds frames that need no change."""
         if start < end:
             self._out.append(data[start:end])
 
     def _take_whole(self, data: bytes, at: int, size: int, number: int) -> int:
-        """Handle the frames of a message at once, if they are here and the body is in one frame, as
-        most are. Returns where the next frame begins."""
+        """Handle a message's header and body in one step, if both have arrived and the body is a
+        single frame, as most are. Return the offset of the next frame.
+        """
         if size - at < 30 or self._held or self.messages[number].missing >= 0:
             return at
         kind, channel, length = HEAD.unpack_from(data, at)
@@ -256,7 +268,8 @@ class FrameStream(ABC):
                 return True
             message = self.messages.get(number)
             if message is None:
-                # The rest of a message whose channel was closed: it must not pass as it is.
+                # This frame belongs to a message whose channel was closed. It must not be forwarded
+                # unprocessed.
                 return False
             if kind == BODY:
                 self._held += len(payload)

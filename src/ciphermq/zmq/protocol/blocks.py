@@ -55,8 +55,8 @@ MAX_BLOCK_MESSAGES: Final = 65_536
 """Maximum messages in one block. An empty message has 3 bytes, and takes some 100 in memory, so the
 number must be limited as well as the size."""
 
-# The decoder checks these limits as it reads: a block of empty arrays has one byte for each, which
-# would take 64 in memory before a later check.
+# The decoder enforces these limits as it reads. Checking afterwards would be too late: an empty
+# array takes one byte in a block, but 64 bytes in memory.
 _DECODER: Final[msgspec.msgpack.Decoder[list[Parts]]] = msgspec.msgpack.Decoder(
     Annotated[
         list[Annotated[Parts, msgspec.Meta(min_length=1, max_length=limits.MAX_PARTS)]],
@@ -65,11 +65,13 @@ _DECODER: Final[msgspec.msgpack.Decoder[list[Parts]]] = msgspec.msgpack.Decoder(
 )
 
 LARGE_FROM: Final = 32 * KIB
-"""Size of a message from which copying it costs more than a TLS record of its own."""
+"""A message of this size or more gets a LARGE block, because copying it would cost more than a TLS
+record of its own.
+"""
 
 
 def small(messages: Sequence[Sequence[Buffer]]) -> Buffer:
-    """A block of small messages."""
+    """Encode small messages as one SMALL block."""
     block = bytearray(_BLOCK.size)
     _ENCODER.encode_into(messages, block, _BLOCK.size)
     _BLOCK.pack_into(block, 0, len(block) - _BLOCK.size, SMALL)
@@ -77,7 +79,7 @@ def small(messages: Sequence[Sequence[Buffer]]) -> Buffer:
 
 
 def large(parts: Sequence[Buffer]) -> Iterator[Buffer]:
-    """A block of one large message, in chunks of one TLS write each."""
+    """Yield the LARGE block of one message, in chunks of one TLS write each."""
     index = index_of(parts)
     yield _BLOCK.pack(len(index) + sum(map(len, parts)), LARGE) + index
     yield from chunks_of(parts)
@@ -88,11 +90,11 @@ class Replaced(NamedTuple):
 
     token: bytes
     sent: int
-    """Number of ZeroMQ messages that its client has sent in it."""
+    """The number of ZeroMQ messages that the client has sent in the replaced session."""
 
 
 def replaces(old: Replaced) -> bytes:
-    """A block that names the session this one replaces."""
+    """Return the REPLACES block, which names the session that this one replaces."""
     return _BLOCK.pack(_REPLACED.size, REPLACES) + _REPLACED.pack(*old)
 
 
@@ -100,11 +102,12 @@ class PartsReader:
     """Splits a stream of plaintext into blocks and messages: write into `free_space`, then call
     `filled`.
 
-    Raises `MalformedFrame`, `UnknownFrame` or `FrameTooLarge` (`most`: bytes of a block).
+    Its methods raise `MalformedFrame`, `UnknownFrame`, or `FrameTooLarge` for a block of more than
+    `most` bytes.
     """
 
     def __init__(self, scratch: memoryview, most: int) -> None:
-        """`scratch`: shared by all sessions of a socket; nothing stays in it between calls."""
+        """`scratch` is shared by all sessions of a socket, so nothing stays in it between calls."""
         self._scratch = scratch
         self._most = most
         self._block = memoryview(b"")
@@ -134,7 +137,9 @@ class PartsReader:
         return self._scratch
 
     def filled(self, size: int) -> list[Parts]:
-        """`size` bytes were written into `free_space`; returns the messages that they complete."""
+        """Note that `size` bytes were written into `free_space`. Return the messages that they
+        complete.
+        """
         if self._large is not None:
             parts = self._large.filled(size)
             if parts is None:
@@ -150,7 +155,7 @@ class PartsReader:
         return self._split(block)
 
     def _split(self, data: memoryview) -> list[Parts]:
-        """The messages in `data`. An incomplete block at its end is buffered."""
+        """Return the messages in `data`, and buffer any incomplete block at its end."""
         found: list[Parts] = []
         at, end = 0, len(data)
         while at < end:

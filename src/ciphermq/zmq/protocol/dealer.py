@@ -2,9 +2,9 @@
 
 A DEALER's first session begins at `greet`, a REQ's with its first request. When a session fails,
 the application gets one error with the reason, and the next session begins. Before a session's keys
-have encrypted too much, the client opens a new session beside it, which names the one it replaces
-and takes over between two messages. The server moves its answers over too, and closes the old
-session.
+reach their usage limit, the client opens a new session beside it. The new session names the one
+that it replaces, and takes over between two messages. The server moves its answers over too, and
+closes the old session.
 
 The server limits the sessions of each client. So whenever the client drops a session that the
 server may still have, it tells the server.
@@ -90,7 +90,7 @@ class Timeouts:
 
 
 class DealerMachine:
-    """A DEALER's or REQ's side. `now` is any monotonic clock, in seconds."""
+    """The state machine of a DEALER or REQ socket. `now` is any monotonic clock, in seconds."""
 
     def __init__(
         self,
@@ -102,8 +102,9 @@ class DealerMachine:
         where: str = "the other end",
         times: Timeouts | None = None,
     ) -> None:
-        """`kind`: DATA for a DEALER, REQUEST or BARE for a REQ. Raises `UsageError` if `context` is
-        not a client's, or `server_name` is invalid."""
+        """`kind` is DATA for a DEALER, and REQUEST or BARE for a REQ. Raises `UsageError` if
+        `context` is not a client's, or `server_name` is invalid.
+        """
         check_context(context, server_name)
         self.inbox: deque[Parts] = deque()
         """Received messages."""
@@ -114,16 +115,16 @@ class DealerMachine:
         """Number of sessions begun so far."""
         self.where = where
         self.servers = 1
-        """Number of servers that the socket connects to. With several, a handshake has less
-        time."""
+        """The number of servers that the socket can connect to. With several, the handshake timeout
+        is shorter.
+        """
         self.moves = 0
-        """Number of failovers: sessions begun because the previous one failed, with the next
-        server."""
+        """The number of failovers: sessions that began because the previous session had failed."""
         self._failed = False
         self._attempts = 0
         """Consecutive failed handshakes."""
         self._trying_from: float | None = None
-        """When the first of those handshakes began."""
+        """When the current series of handshake attempts began."""
         self._context = context
         self._kind = kind
         self._strict = kind is not PacketKind.DATA
@@ -142,15 +143,17 @@ class DealerMachine:
         self._delay = 0.0
         self._wanted = False
         self._greets = False
-        """Whether a session begins though the application has not called for one."""
+        """Whether to begin a session even before the application sends or receives."""
         self._used = False
         """Whether a message has been queued or received."""
         self._holds = False
-        """Whether messages wait for the next session."""
+        """Whether queued messages must wait for the next session, because the current one may be
+        stale.
+        """
         self._expecting = False
         self._timed_out = False
         self.error: CipherMQError | None = None
-        """Why a session ended, until `raise_error`."""
+        """The error that ended a session, until `raise_error` has raised it."""
         self.lost = 0
         """Number of unacknowledged messages in the sessions that `error` has ended."""
         self.awaits_acks = False
@@ -169,8 +172,9 @@ class DealerMachine:
 
     @property
     def bare(self) -> bool:
-        """Whether it uses the bare protocol, in which a late answer can't be distinguished from the
-        next one."""
+        """Whether the socket uses the bare protocol, in which a late answer can't be told from the
+        next answer.
+        """
         return self._kind is PacketKind.BARE
 
     @property
@@ -186,22 +190,25 @@ class DealerMachine:
 
     @property
     def unacknowledged(self) -> int:
-        """Number of sent messages that the server has not acknowledged, or for a REQ answered."""
+        """The number of sent messages that the server has not acknowledged. For a REQ, it is 1
+        while a sent request is unanswered.
+        """
         if self._strict:
             return int(self._expecting and not self.waiting.messages)
         return sum(endpoint.unacknowledged for endpoint in list(self._live.values()))
 
     @property
     def expects_acks(self) -> bool:
-        """Whether an acknowledgement is outstanding that is worth waiting for. A REQ's answer is
-        not, once the application has stopped waiting for it."""
+        """Whether a close should wait for an acknowledgement. A REQ doesn't wait for its answer
+        once the application has stopped waiting for it.
+        """
         if self._strict and (self._timed_out or self.error is not None):
             return False
         return self.unacknowledged > 0
 
     @property
     def idle(self) -> bool:
-        """Whether `outgoing` would do nothing: checked before each message."""
+        """Whether `outgoing` would yield nothing. This is a quick check that saves calling it."""
         current = self._current
         return (
             current is not None
@@ -225,7 +232,8 @@ class DealerMachine:
     @property
     def peer_certificate(self) -> bytes:
         """The server's certificate in DER; empty while there is no session."""
-        current = self._current  # the socket's thread may end the session meanwhile
+        # Read it once, because the background thread may end the session meanwhile.
+        current = self._current
         return current.session.peer_certificate if current else b""
 
     @property
@@ -251,8 +259,9 @@ class DealerMachine:
         return size
 
     def timed_out(self) -> None:
-        """The application has stopped waiting for a message. A REQ may send its next request
-        then."""
+        """Note that the application has stopped waiting for a message. A REQ may then send its next
+        request.
+        """
         self._timed_out = True
 
     def _abandon_request(self) -> None:
@@ -276,8 +285,9 @@ class DealerMachine:
         self._greets = not self._strict
 
     def open(self) -> None:
-        """Begin a session because the application waits for a message, though there is nothing to
-        send. `UsageError` at a REQ that has sent no request, and would wait for ever."""
+        """Begin a session although there is nothing to send, because the application is waiting for
+        a message. Raises `UsageError` if a REQ has sent no request, and so would wait for ever.
+        """
         if self._strict and not (self._expecting or self.inbox or self.error):
             raise UsageError("a REQ socket has to send a request before it receives its answer")
         self._wanted = True
@@ -289,16 +299,18 @@ class DealerMachine:
             error, self.error = self.error, None
             self._harmless, self.lost = False, 0
             if self._strict:
-                # The request has failed. If it were still sent, its answer would be taken for the
-                # next one's.
+                # The request has failed, so drop it. If it were still sent, its answer would be
+                # mistaken for the next request's.
                 self._expecting = False
                 self.waiting.take()
             raise error
 
     def raise_at_end(self) -> None:
-        """Like `raise_error`, for when the application closes the socket. It is then no error if
-        the server ended the session gracefully, either after it had acknowledged all messages or
-        while the socket was waiting for that."""
+        """Raise the pending error when the application closes the socket.
+
+        Nothing is raised if the server ended the session gracefully, either after it had
+        acknowledged all messages or while the socket was waiting for the acknowledgements.
+        """
         if not self._harmless:
             self.raise_error()
 
@@ -315,8 +327,7 @@ class DealerMachine:
                     endpoint.session.ask_soon()
 
     def close(self) -> Iterator[list[Buffer]]:
-        """Yield the messages that end the sessions. The bare protocol has none, like the published
-        example."""
+        """Yield the messages that end the sessions. The bare protocol has no such messages."""
         if self._kind is PacketKind.BARE:
             return
         if self._expecting and self._current is not None:
@@ -357,7 +368,7 @@ class DealerMachine:
             if found:
                 self._used = True
             elif head.kind is PacketKind.PING and not self.inbox:
-                self.take()  # the server may be closing, and waits for this acknowledgement
+                self.take()  # the server may be closing, and waiting for this acknowledgement
         except TransportError as error:
             self._ended(endpoint, error, now, server_knows=head.kind is PacketKind.RESET)
             return
@@ -417,7 +428,8 @@ class DealerMachine:
             yield from endpoint.outgoing(more=endpoint is current and self._may_begin)
         following = self._next
         if following is not None and following.session.confirmed and not current.mid_message:
-            # The message that the next session waited for is complete.
+            # The next session was waiting for a partly sent message, which is now complete. Switch
+            # to it at once.
             yield from self.outgoing(now)
 
     # --- sessions -----------------------------------------------------------------------------
@@ -428,20 +440,23 @@ class DealerMachine:
 
     @property
     def _may_begin(self) -> bool:
-        """Whether the current session may begin a new message. It may not while the next session
-        waits to take over, or while that is testing whether the server still has this one."""
+        """Whether the current session may begin a new message. It may not if the next session is
+        ready to take over, or if the current one may be stale and is being replaced.
+        """
         return self._next is None or not (self._holds or self._next.session.confirmed)
 
     def _answered_with_nothing(self, body: Sequence[Buffer]) -> bool:
-        """Whether the answer to a sent bare request is empty: the server has no such session, since
-        no message is empty."""
+        """Return whether the answer to a bare request is empty. Real messages are never empty, so
+        this means that the server has no such session.
+        """
         return self._expecting and not self.waiting.messages and not any(map(len, body))
 
     def _begin(self, now: float) -> TlsEndpoint:
         if self._failed:
             self._failed = False
             self.moves += 1
-            if self.servers > 1:  # another server does not know the replaced sessions
+            # The next server doesn't know the sessions that were being retired.
+            if self.servers > 1:
                 for retired in list(self._retired):
                     self._forget(self._live[retired])
         if self._trying_from is None:
@@ -500,8 +515,9 @@ class DealerMachine:
         self._current = new
 
     def _stale(self, endpoint: TlsEndpoint, now: float) -> bool:
-        """Whether the server may have dropped the session, because it was silent too long. Then it
-        is replaced before anything else is sent."""
+        """Return whether the session has been silent so long that the server may have dropped it.
+        Such a session is replaced before anything else is sent.
+        """
         session = endpoint.session
         return (
             session.established
@@ -510,8 +526,11 @@ class DealerMachine:
         )
 
     def _let_go(self, endpoint: TlsEndpoint) -> None:
-        """Forget a session that was replaced long ago. The server should have closed it; if not,
-        the server may have dropped it earlier, and lost the last messages to it."""
+        """Forget a session that was replaced long ago.
+
+        The server should have closed it by now. Since it has not, it may have dropped the session
+        earlier, so report any unacknowledged messages as lost.
+        """
         self._reset(endpoint, "another session has replaced it")
         if endpoint.session.untaken:
             self.lost += endpoint.unacknowledged
@@ -522,29 +541,34 @@ class DealerMachine:
     def _ended(
         self, endpoint: TlsEndpoint, error: TransportError, now: float, *, server_knows: bool
     ) -> None:
-        """Handle a session that has failed or ended. `server_knows`: the server has ended it."""
+        """Handle a session that has failed or ended. `server_knows` means that the server ended
+        it.
+        """
         mattered = endpoint is self._current
         # Messages lost at the end of a replaced session are reported too.
         report = mattered or (endpoint.session.token in self._retired and endpoint.session.error)
-        # The alert with the reason; a REQ can't send it. Nothing else can be encrypted any more.
+        # Send the TLS alert with the reason, which a REQ can't do. Nothing else can be encrypted
+        # any more.
         if not self._strict and (alert := endpoint.session.alert()) is not None:
             self._alerts.append(alert)
         elif not server_knows:
             self._reset(endpoint, str(error))
         self._forget(endpoint)
         if endpoint is self._next:
-            # The application gets no error that would slow down the next attempts, so delay them
-            # here.
+            # The replacement session has failed. The application gets no error for that, so nothing
+            # else would slow down the next attempts.
             self._next = None
             self._back_off(now, was_good=False)
         if mattered:
             was_good = endpoint.session.established and not isinstance(error, TlsFailed)
-            # Before the first call, no error slows down a client that the server keeps refusing.
+            # Before the application's first call, always back off. Nothing else would slow down a
+            # client that the server keeps refusing.
             self._back_off(now, was_good and self._used)
             self._current, self._next = self._next, None
             self._failed = self._current is None
         if not self.used:
-            # Nothing is lost. A refusal would only recur, so the first call repeats and raises it.
+            # The application has not used the socket yet, so nothing is lost. After a refusal,
+            # don't retry in the background: the first call will try again and raise the error.
             self._greets = self._greets and isinstance(error, ConnectionLost)
         elif report:
             self.error = error
@@ -556,7 +580,9 @@ class DealerMachine:
             self._harmless = endpoint.session.error is None and not unsent and not in_doubt
 
     def _note_use(self) -> None:
-        """The application's first call need not wait for the back-off of sessions before it."""
+        """Note the application's first call, and reset the back-off so that this call need not
+        wait.
+        """
         if not self._used:
             self._used, self._delay, self._not_before = True, 0.0, 0.0
 
@@ -598,7 +624,7 @@ class DealerMachine:
             self._not_before = now  # try the next server at once
         since = self._trying_from or endpoint.session.began
         if self._strict and now - since > self._times.handshake:
-            # The application needs to know, and may want to send another request.
+            # Report the timeout, because the application may want to send another request.
             self._trying_from = None
             self.error = WaitTimeout(
                 f"{self._who} did not finish the handshake within {self._times.handshake:g} s"

@@ -18,7 +18,7 @@ _OVERHEAD: Final = 8
 """Approximate overhead of a small message in bytes."""
 
 Message = tuple[bytes, ...]
-"""The parts of a message to send. Python makes a tuple faster than a list."""
+"""The parts of a message to send. It is a tuple, which Python creates faster than a list."""
 
 
 class SendQueue:
@@ -31,7 +31,7 @@ class SendQueue:
         self.size = 0
         """Approximate size in bytes."""
         self._next_call = 0
-        """The size at which `put` next prompts the caller to send."""
+        """The queue size at which `put` next tells the caller to send."""
         self._large = False
 
     def put(self, parts: Sequence[Buffer]) -> int:
@@ -96,8 +96,9 @@ KiB."""
 
 
 def check_bare(parts: Sequence[Buffer]) -> None:
-    """Raises `UsageError` for messages that the bare protocol can't carry: TLS has no empty
-    message, and each message is one frame."""
+    """Raise `UsageError` for a message that the bare protocol can't carry. TLS can't send an empty
+    message, and each message must fit one frame.
+    """
     if len(parts) != 1:
         raise UsageError("the bare protocol has no parts: a message is one part")
     if not 0 < len(parts[0]) <= MAX_ZMQ_BARE:
@@ -107,7 +108,7 @@ def check_bare(parts: Sequence[Buffer]) -> None:
 
 
 def _own(part: Buffer) -> bytes:
-    """An immutable copy of `part`."""
+    """Return `part` as immutable bytes, copying it if necessary."""
     if type(part) is bytes:
         return part
     try:
@@ -148,23 +149,29 @@ def _cut(block: Buffer) -> Iterator[Buffer]:
 
 ZMQ_PACKET_OF_CLIENT: Final = MIB
 """Packet size of a client with at least `ZMQ_BUSY` bytes in flight. Each ZeroMQ message wakes four
-threads, so fewer are faster. A server has too many sessions for this size, because OpenSSL keeps
-memory for each session's largest write."""
+threads, so fewer and larger messages are faster. A server doesn't use this size: it has many
+sessions, and OpenSSL keeps memory for each session's largest write.
+"""
 
 ZMQ_PACKET_MESSAGES: Final = 524_288
 """Maximum application messages in one ZeroMQ message, which is more than CipherMQ ever sends. An
 empty message takes three bytes in TLS and over a hundred in memory."""
 
 ZMQ_BUSY: Final = 2 * MIB
-"""Bytes in flight from which a client sends larger packets. With fewer, the receiver would sit idle
-until a large packet has arrived."""
+"""The bytes in flight above which a client sends larger packets. With fewer in flight, the receiver
+would sit idle until a large packet has arrived.
+"""
 
 
 class TlsEndpoint:
-    """A `TlsSession` with messages in it. Its errors are `TransportError`s, and end the session."""
+    """Sends and receives messages of several parts over a `TlsSession`. Every error is a
+    `TransportError`, and ends the session.
+    """
 
     def __init__(self, session: TlsSession, waiting: SendQueue, scratch: memoryview) -> None:
-        """`waiting`: the queue of messages to send; `scratch`: a shared buffer for plaintext."""
+        """`waiting` is the queue of messages to send. `scratch` is a shared buffer for
+        plaintext.
+        """
         self.session = session
         self.waiting = waiting
         self.stuck: list[list[Buffer]] = []
@@ -174,7 +181,9 @@ class TlsEndpoint:
         self._chunks: deque[Buffer] = deque()
         self._begun: list[Message] = []
         self._sent: deque[tuple[int, int]] = deque()
-        """For encrypted messages: the number of the packet that completes them, and their count."""
+        """For each run of encrypted messages, the number of the packet that completes it and its
+        number of messages.
+        """
         self._bare = session.kind is PacketKind.BARE
         client = session.role is Role.CLIENT
         self._large_packet = ZMQ_PACKET_OF_CLIENT if client else limits.ZMQ_PACKET
@@ -203,7 +212,7 @@ class TlsEndpoint:
         return not session.established or bool(self._chunks) or session.due
 
     def take_replaced(self) -> Replaced | None:
-        """The session that this one replaces, as the peer named it; returned once."""
+        """Return the session that the peer says this one replaces. Later calls return None."""
         replaced, self._reader.replaced = self._reader.replaced, None
         return replaced
 
@@ -255,15 +264,18 @@ class TlsEndpoint:
         self.session.gather()
 
     def closing_messages(self) -> list[list[Buffer]]:
-        """The last messages of the session: those in `stuck`, then close_notify. Nothing can be
-        encrypted afterwards."""
+        """End the session, and return its last messages: those in `stuck`, and then close_notify.
+        Nothing can be encrypted afterwards.
+        """
         stuck, self.stuck = self.stuck, []
         self.session.end()
         last = self.session.message()
         return stuck if last is None else [*stuck, last]
 
     def unfinished(self) -> list[Message]:
-        """The messages that are not completely encrypted, for another session."""
+        """Return the messages that are not completely encrypted, so that another session can send
+        them.
+        """
         left, found = len(self._chunks), list[Message]()
         sizes = [(block, sum(1 for _ in chunks)) for block, chunks in _blocks(self._begun)]
         for block, size in reversed(sizes):
@@ -274,11 +286,15 @@ class TlsEndpoint:
         return found
 
     def outgoing(self, *, more: bool = True) -> Iterator[list[Buffer]]:
-        """ZeroMQ messages to send now. Without `more`, no waiting message is begun."""
+        """Yield the ZeroMQ messages to send now. If `more` is false, take no new message from
+        `waiting`.
+        """
         session = self.session
         if session.strict:
             self._encrypt(more=more, size=limits.ZMQ_PACKET)
-            while self._chunks:  # one ZeroMQ message of any size, in frames of limited size
+            # A request or answer is one ZeroMQ message of any size, but its frames have a size
+            # limit.
+            while self._chunks:
                 session.gather()
                 self._encrypt(more=False, size=limits.ZMQ_PACKET)
             if (message := session.message()) is not None:
@@ -286,7 +302,8 @@ class TlsEndpoint:
             return
         while True:
             if session.has_capacity:
-                # With much data in flight, the peer doesn't need this packet soon.
+                # With much data in flight, the peer doesn't need this packet soon, so it can be
+                # larger.
                 busy = session.untaken >= ZMQ_BUSY
                 self._encrypt(more=more, size=self._large_packet if busy else limits.ZMQ_PACKET)
             if (message := session.message()) is None:

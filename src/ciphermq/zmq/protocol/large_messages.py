@@ -20,11 +20,11 @@ _COUNT: Final = struct.Struct(">H")
 COUNT_SIZE: Final = _COUNT.size
 
 _ALONE: Final = 32 * KIB
-"""Smallest size of a part with a buffer of its own. Shorter parts share one."""
+"""Parts of at least this size get their own buffer. Shorter parts share one."""
 
 
 def index_of(parts: Sequence[Buffer]) -> bytes:
-    """The index of a message."""
+    """Return a message's index: the number of its parts, and the length of each."""
     return _COUNT.pack(len(parts)) + b"".join(len(part).to_bytes(4, "big") for part in parts)
 
 
@@ -40,10 +40,11 @@ def chunks_of(parts: Sequence[Buffer]) -> Iterator[Buffer]:
 
 
 class _LazyBuffer(io.BytesIO):
-    """A buffer that the garbage collector can free in one cycle with its views.
+    """A `BytesIO` that the garbage collector can free while views of it still exist.
 
-    The collector closes a file before it releases the file's views. `BytesIO` refuses that, and
-    Python 3.13 and later print an error for a large message whose connection was lost.
+    In a reference cycle, the collector closes a file before it releases the file's views. `BytesIO`
+    refuses that, so Python 3.13 and later would print an error for a large message whose connection
+    was lost.
     """
 
     __slots__ = ()
@@ -74,8 +75,9 @@ _CRASHES: Final = 0x030C0000 <= sys.hexversion < 0x030C0200
 
 
 def lazy_buffer(size: int) -> _LazyBuffer | _MappedBuffer:
-    """A buffer for the `size` bytes that a peer has announced. The system provides memory only for
-    what is written. `getvalue` does not copy."""
+    """Return a buffer for the `size` bytes that a peer has announced. The system commits memory
+    only as the buffer is written, and `getvalue` normally doesn't copy.
+    """
     return _MappedBuffer(size) if _CRASHES else _LazyBuffer(bytes(size))
 
 
@@ -94,8 +96,9 @@ class LargeReader:
     __slots__ = ("_at", "_file", "_lengths", "_parts", "_size", "_together", "_view", "size")
 
     def __init__(self, index: Buffer, size: int) -> None:
-        """`index`: the whole index; `size`: bytes of all parts, from the block's header.
-        Raises `MalformedFrame` if the two don't agree."""
+        """Create a reader from the message's whole `index`. `size` is the total size of the parts
+        according to the block's header. Raises `MalformedFrame` if the two disagree.
+        """
         count = (len(index) - COUNT_SIZE) // 4
         lengths = struct.unpack_from(f">{count}I", index, COUNT_SIZE)
         if sum(lengths) != size:
@@ -109,12 +112,13 @@ class LargeReader:
         self._next()
 
     def free_space(self) -> memoryview:
-        """Buffer for the next bytes; empty once the message is complete."""
+        """Return the buffer for the next bytes. It is empty once the message is complete."""
         return self._view[self._at :]
 
     def filled(self, size: int) -> list[bytes] | None:
-        """`size` bytes were written into `free_space`; returns the message's parts once all have
-        arrived."""
+        """Note that `size` bytes were written into `free_space`. Return the message's parts if it
+        is now complete, and otherwise None.
+        """
         self._at += size
         while self._at == self._size:
             self._view.release()
@@ -125,8 +129,9 @@ class LargeReader:
         return None
 
     def take(self, data: memoryview) -> tuple[list[bytes] | None, int]:
-        """Copy the message's bytes from `data`; returns its parts if it is complete, and the number
-        of bytes used."""
+        """Copy the message's bytes from `data`. Return its parts, or None if it is incomplete, and
+        the number of bytes used.
+        """
         at = 0
         while True:
             free_space = self.free_space()

@@ -49,11 +49,11 @@ class PacketKind(IntEnum):
     REQUEST = 2
     """DATA from a REQ socket: needs exactly one answer, whatever its content."""
     ACK = 3
-    """Only the header."""
+    """Only a header, which acknowledges messages."""
     PING = 4
     """Asks whether the peer is there. The answer is ACK."""
     RESET = 5
-    """The session does not exist, or no longer."""
+    """Says that the session does not exist, or has ended."""
 
 
 _KINDS: Final = {kind.value: kind for kind in PacketKind if kind is not PacketKind.BARE}
@@ -68,7 +68,7 @@ class PacketHeader(NamedTuple):
     processed: int = 0
 
     def encode(self) -> bytes:
-        """The header's 34 bytes."""
+        """Return the header's 34 bytes."""
         return _HEAD.pack(MARK, self.kind, self.token, self.number, self.processed)
 
 
@@ -126,7 +126,7 @@ def parse(frames: Sequence[Buffer]) -> Packet:
 
 
 def format_envelope(envelope: Envelope) -> str:
-    """A routing envelope as readable text."""
+    """Return a routing envelope as readable text."""
     return "/".join(
         frame.decode() if frame.isascii() and frame.decode().isprintable() else frame.hex()
         for frame in envelope

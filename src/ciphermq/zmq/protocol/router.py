@@ -1,9 +1,9 @@
 """The server's side: many peers, with one session for each routing envelope and token.
 
-Anyone who can reach the socket can begin sessions, so few may be unauthenticated, and only for a
-short time: the newest replaces the oldest. A failed session is dropped at once and does not affect
-the others. A message for an unknown session gets one short RESET as its answer, so that the client
-begins a new session.
+Anyone who can reach the socket can begin sessions, so only a few sessions may be unauthenticated,
+and only for a short time. At that limit, the newest replaces the oldest. A failed session is
+dropped at once and does not affect the others. A message for an unknown session gets one short
+RESET as its answer, so that the client begins a new session.
 """
 
 from __future__ import annotations
@@ -94,31 +94,33 @@ class Peer:
 
     def __init__(self, client: str | None, certificate: bytes, envelope: Envelope) -> None:
         self.client = client
-        """The client id in its certificate; None without one."""
+        """The client id in the peer's certificate, or None if it has no certificate."""
         self.certificate = certificate
-        """The certificate in DER; empty without one."""
+        """The peer's certificate in DER, or empty if it has none."""
         self.envelope = envelope
-        """The ZeroMQ route to it: a frame for each hop."""
+        """The ZeroMQ route to the peer, with one frame for each hop."""
         self.entry: _Entry | None = None
-        """The router's record of its session."""
+        """The router's record of the peer's session."""
         self.error: CipherMQError | None = None
-        """Why it has ended; None while it is connected, or after a graceful end."""
+        """Why the peer's session has ended. None while it is connected, or after a graceful end."""
         self._unwanted_answer = False
-        """Whether it is a REQ that has abandoned a request which the application may yet answer."""
+        """Whether the peer is a REQ that has abandoned a request, which the application may still
+        answer.
+        """
 
     @property
     def alive(self) -> bool:
-        """Whether messages can be sent to it."""
+        """Whether messages can be sent to the peer."""
         return self.entry is not None
 
     @property
     def speaker(self) -> TlsEndpoint | None:
-        """Internal: its session, with the messages that wait for it."""
+        """Internal: the peer's session, with the messages that wait to be sent in it."""
         return None if self.entry is None else self.entry.speaker
 
     @property
     def full(self) -> bool:
-        """Whether senders should wait, because too much is queued for it."""
+        """Whether senders should wait, because too much is queued for the peer."""
         entry = self.entry
         return entry is not None and entry.speaker.waiting.size >= zmq_limits.MAX_ZMQ_WAITING
 
@@ -148,7 +150,7 @@ answer."""
 
 
 class RouterMachine:
-    """A ROUTER's side. `now` is any monotonic clock, in seconds."""
+    """The state machine of a ROUTER socket. `now` is any monotonic clock, in seconds."""
 
     def __init__(
         self,
@@ -172,8 +174,9 @@ class RouterMachine:
         self.refused = 0
         """Number of sessions that failed before their client was known."""
         self.lost = 0
-        """Number of unacknowledged messages in sessions that have failed. A client that closes its
-        session in order wants no further messages, so those don't count."""
+        """The number of unacknowledged messages in sessions that have failed. Sessions that their
+        client closed gracefully don't count, because such a client wants no further messages.
+        """
         self._context = context
         self._identify = identify
         self._bare = bare
@@ -280,7 +283,9 @@ class RouterMachine:
                 self._dirty[entry] = None
 
     def close(self) -> Iterator[list[Buffer]]:
-        """The messages that end all sessions; a REQ gets none."""
+        """End all sessions, and yield the messages that tell the clients. A REQ gets no such
+        message.
+        """
         if not self.inbox:
             self.take()
         for entry in list(self._entries.values()):
@@ -312,7 +317,7 @@ class RouterMachine:
         self._untaken[entry] = None
         if session.due:
             self._dirty[entry] = None
-            if not self.inbox:  # the client may be closing, and waits for this acknowledgement
+            if not self.inbox:  # the client may be closing, and waiting for this acknowledgement
                 self.take()
         if session.pump.ended and session.kind is not PacketKind.BARE:
             self._leave(entry, None)
@@ -320,7 +325,9 @@ class RouterMachine:
             self._now.append(session.answer())
 
     def _take_in(self, entry: _Entry, packet: Packet, now: float) -> list[Parts]:
-        """The messages that `packet` completes. Any error ends the session."""
+        """Process a packet, and return the messages that it completes. Any error ends the
+        session.
+        """
         speaker, session = entry.speaker, entry.speaker.session
         if packet.head.kind is PacketKind.RESET:
             self._note_abandoned_request(entry)
@@ -350,7 +357,8 @@ class RouterMachine:
             stuck, speaker.stuck = speaker.stuck, []
             for at, message in enumerate(stuck, 1):
                 yield entry.peer, message
-                if speaker.stuck:  # keeps the order
+                # The message was put back, so the following ones must stay behind it.
+                if speaker.stuck:
                     speaker.stuck += stuck[at:]
                     break
             if not speaker.stuck:
@@ -362,12 +370,12 @@ class RouterMachine:
                 self._dirty[entry] = None
 
     def put_back(self, peer: Peer | None, message: list[Buffer]) -> None:
-        """The socket's queue is full: keep the message for later."""
+        """Keep a message for later, because the socket's queue is full."""
         if peer is not None and peer.speaker is not None:
             peer.speaker.stuck.append(message)
 
     def unreachable(self, peer: Peer | None) -> None:
-        """ZeroMQ has no route to that peer."""
+        """End the peer's session, because ZeroMQ has no route to it."""
         if peer is not None and (entry := peer.entry) is not None:
             self._leave(entry, ConnectionLost(f"ZeroMQ has no connection to {peer!r} any more"))
 
@@ -394,8 +402,8 @@ class RouterMachine:
             elif session.records >= 2 * self._times.tls_records:
                 self._leave(entry, ConnectionLost("it has used its TLS keys up"))
             elif not session.strict:
-                # Otherwise a client with nothing to send could not distinguish a quiet server from
-                # one that has lost the session.
+                # Acknowledge what has been processed. Otherwise a client with nothing to send could
+                # not tell a quiet server from one that has lost the session.
                 session.tell_soon()
                 if session.due:
                     self._dirty[entry] = None
@@ -435,7 +443,8 @@ class RouterMachine:
             self._now.append(reset_message(envelope, head, reason))
             return None
         if len(self._handshakes) >= self._bounds.handshakes:
-            # A flood of new sessions must not lock out later clients.
+            # Drop the oldest handshake, so that a flood of new sessions can't lock out later
+            # clients.
             self._drop(next(iter(self._handshakes.values())))
             self.refused += 1
         session = TlsSession(
@@ -452,7 +461,9 @@ class RouterMachine:
         return entry
 
     def _identify_client(self, entry: _Entry) -> None:
-        """The handshake is over: identify the client."""
+        """Identify the client after its handshake, enforce its session limit, and create its
+        `Peer`.
+        """
         session = entry.speaker.session
         pump = session.pump
         if session.kind is not PacketKind.BARE and pump.protocol != ALPN:
@@ -473,7 +484,8 @@ class RouterMachine:
         self._handshakes.pop(entry.key, None)
         entry.peer = Peer(client, certificate, entry.key[0])
         entry.peer.entry = entry
-        if not session.strict:  # a client that replaces a session waits for a message
+        # A client that is replacing a session waits for a message that confirms the new one.
+        if not session.strict:
             session.greet()
 
     def _end_former_req_session(self, envelope: Envelope, client: str) -> None:
@@ -488,7 +500,9 @@ class RouterMachine:
             self._leave(former, ConnectionLost(f"{client} has begun a new session in its place"))
 
     def _note_abandoned_request(self, entry: _Entry) -> None:
-        """Let the application still answer the request of a session that its client has left."""
+        """Let the application answer without an error, although the REQ has abandoned its
+        request.
+        """
         speaker = entry.speaker
         if entry.peer is not None and speaker.session.owes and not speaker.waiting.messages:
             entry.peer._unwanted_answer = True
@@ -507,16 +521,21 @@ class RouterMachine:
             )
 
     def _may_replace(self, client: str, envelope: Envelope) -> bool:
-        """Whether a new session of `client` may be meant to replace one of its sessions."""
+        """Return whether `client` has a session on this route, which its new session may be about
+        to replace.
+        """
         return any(
             key[0] == envelope and entry.peer is not None and entry.peer.client == client
             for key, entry in self._entries.items()
         )
 
     def _switch_session(self, entry: _Entry, replaced: Replaced) -> None:
-        """Let a session replace another of the same client: both must have the same certificate and
-        routing envelope. The client says so once, before anything else. Raises `ConnectionLost` if
-        the last messages of the old session were lost."""
+        """Let a new session replace an older one of the same client.
+
+        Both must have the same certificate and routing envelope. The client asks for the
+        replacement once, before it sends anything else. Raises `ConnectionLost` if the old
+        session's last messages were lost.
+        """
         new = entry.peer
         old = self._entries.get((entry.key[0], replaced.token))
         if old is None or old is entry or old.peer is None or new is None:
@@ -531,7 +550,8 @@ class RouterMachine:
         peer = entry.peer = old.peer
         entry.speaker.waiting.put_first(old.speaker.waiting, old.speaker.unfinished())
         peer.entry = entry
-        # The application never saw the new peer, which ends with the old session.
+        # The application keeps its `Peer`. It never saw the new session's `Peer`, so let that one
+        # end with the old session.
         old.peer, new.entry = new, None
         # The last messages of the old session go before those of the new one.
         entry.speaker.stuck[:0] = old.speaker.closing_messages()
@@ -539,7 +559,7 @@ class RouterMachine:
         self._drop(old)
 
     def _failed(self, entry: _Entry, head: PacketHeader, error: CipherMQError) -> None:
-        """A session has failed: notify its client by a TLS alert, or else by RESET."""
+        """End a failed session, and tell its client with a TLS alert, or else with a RESET."""
         session = entry.speaker.session
         if (alert := session.alert()) is not None:
             self._now.append(alert)
@@ -552,7 +572,9 @@ class RouterMachine:
     def _leave(
         self, entry: _Entry, error: CipherMQError | None, *, on_purpose: bool = False
     ) -> None:
-        """End a session, and tell `on_end`. `on_purpose`: the application has asked for that."""
+        """End a session, and call `on_end`. `on_purpose` means that the application asked for the
+        end.
+        """
         peer = entry.peer
         if error is not None and not on_purpose:
             self.lost += len(entry.speaker.waiting.messages) + entry.speaker.unacknowledged

@@ -7,8 +7,9 @@ how many were sent, so that a missing last message is noticed too.
 
 A window keeps the queues on the way from filling up: each side may have only so many messages and
 bytes in flight until the other acknowledges them. The acknowledgement is in the header of every
-message. A side sends it in a message of its own when half of the window's bytes, or a quarter of
-its messages, are used: this wakes the sender, which has the other half to continue with.
+message. A side also sends a separate acknowledgement once it has processed half of the window's
+bytes, or a quarter of its messages. The sender can keep going with the rest of the window
+meanwhile.
 
 A REQ socket must get exactly one answer for each of its messages. The server's session collects its
 data until an answer is due, and sends an empty answer if it has none.
@@ -30,8 +31,9 @@ from ciphermq.zmq.protocol import limits
 from ciphermq.zmq.protocol.packet import BARE, DELIMITER, Buffer, Envelope, PacketHeader, PacketKind
 
 _JOINED: Final = 16 * KIB
-"""Up to this size TLS bytes share the header's frame: a frame costs ZeroMQ more than copying
-them."""
+"""TLS bytes up to this size are copied into the header's frame, because a separate frame would cost
+ZeroMQ more than the copy.
+"""
 
 _REASON: Final = 200
 """A RESET's reason is unauthenticated, and is cut to this many characters."""
@@ -58,7 +60,7 @@ is 1000 for each peer by default."""
 
 
 class TlsSession:
-    """One side of a TLS session. Its errors are `TransportError`s, and end the session."""
+    """One side of a TLS session. Every error is a `TransportError`, and ends the session."""
 
     def __init__(
         self,
@@ -81,17 +83,19 @@ class TlsSession:
         self.role = role
         self.where = where
         self.heard = now
-        """When the last message came."""
+        """When the last message arrived from the peer."""
         self.began = now
         self.confirmed = False
-        """Whether a message has come since this side finished its handshake. In TLS 1.3 a server
-        checks its client's certificate only then."""
+        """Whether a message has arrived since this side finished its handshake. In TLS 1.3, a
+        client finishes before the server has checked its certificate, so only that message shows
+        that the client was accepted.
+        """
         self.error: TransportError | None = None
         """Why the session has ended."""
         self.peer_certificate = b""
         """The peer's certificate in DER, or empty until the handshake is finished."""
         self.before = before
-        """The frames before the header of all its messages."""
+        """The frames that precede the header in every message of this session."""
         self._chunks: list[bytes] = []
         self._out = 0
         self._sizes: deque[int] = deque()
@@ -104,7 +108,7 @@ class TlsSession:
         self._owed = 0
         self._answer_ping = False
         self._ack_kind = PacketKind.ACK
-        """The kind of the next message without data: PING after `ask_soon`."""
+        """The kind of the next message without data. It is ACK, or PING after `ask_soon`."""
 
     # --- state --------------------------------------------------------------------------------
 
@@ -141,7 +145,7 @@ class TlsSession:
 
     @property
     def records(self) -> int:
-        """TLS records in the direction that has more."""
+        """The number of TLS records sent or received, whichever is greater."""
         return max(self.pump.records_in, self.pump.records_out)
 
     # --- incoming -----------------------------------------------------------------------------
@@ -165,7 +169,7 @@ class TlsSession:
             return False
         self._in += 1
         self._fresh += size
-        # Without this check a peer could make this side store any amount.
+        # Enforce the window. Otherwise a peer could make this side store any amount of data.
         most = limits.MAX_ZMQ_MESSAGE if self.strict else ZMQ_WINDOW
         many = self._in - self._processed > 2 * ZMQ_WINDOW_MESSAGES
         if many or self._fresh > most + ZMQ_WINDOW:
@@ -248,7 +252,7 @@ class TlsSession:
         ]
 
     def fail(self, error: TransportError) -> TransportError:
-        """End the session with `error`, and return its first error."""
+        """End the session with `error`, unless it has already failed. Return the first error."""
         if self.error is None:
             self.error = error
         return self.error
@@ -269,10 +273,10 @@ class TlsSession:
             self._chunks.append(data)
 
     def message(self) -> list[Buffer] | None:
-        """The next message to send, with all data written since the last one; None if there is
-        none.
+        """Return the next message to send, with all data written since the last one, or None if
+        there is nothing to send.
 
-        A REQ's server sends only when an answer is due: see `owes` and `answer`.
+        A server sends to a REQ only when it owes an answer (see `owes` and `answer`).
         """
         if self.strict and self.role is Role.SERVER and not self._owed:
             return None
@@ -312,16 +316,18 @@ class TlsSession:
         self._answer_ping |= self._processed > self._reported
 
     def alert(self) -> list[Buffer] | None:
-        """The message with TLS's alert; None if there is none, or it can't be sent now."""
+        """Return the message with the TLS alert, or None if there is none or it can't be sent
+        now.
+        """
         self.gather()
         return self.message() if self._chunks else None
 
     def tell(self) -> list[Buffer] | None:
-        """An acknowledgement, if one is outstanding."""
+        """Return an ACK if some processed messages are not acknowledged yet, and otherwise None."""
         return self._ack_message() if self._processed > self._reported else None
 
     def answer(self) -> list[Buffer]:
-        """The answer for a REQ socket when there is no data for it."""
+        """Return the answer that a REQ socket needs when the application has no data for it."""
         if self._chunks:
             return self._data()
         self._owed -= 1
@@ -348,7 +354,7 @@ class TlsSession:
             return [*self.before, chunks[0] if len(chunks) == 1 else b"".join(chunks)]
         number, size = self._out, sum(map(len, chunks))
         self._out += 1
-        if self.strict:  # alternation already limits what is in flight
+        if self.strict:  # a REQ needs no window, because it alternates requests and answers
             self._processed = self._in
         else:
             self._sizes.append(size)
@@ -364,7 +370,7 @@ class TlsSession:
 
 
 def reset_message(envelope: Envelope, head: PacketHeader, reason: str) -> list[Buffer]:
-    """The message that tells the sender of `head` that there is no such session."""
+    """Return the message that tells the sender of `head` that there is no such session."""
     if head is BARE:
         return [*envelope, DELIMITER, b""]
     answer = PacketHeader(PacketKind.RESET, head.token, head.number, 0).encode()

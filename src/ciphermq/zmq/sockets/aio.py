@@ -79,13 +79,16 @@ class _LoopSocket:
         self._look_due = False
         self._push_due = False
         self._behind = False
-        """Whether a push has left messages: the next `send` lets the loop run first, which reads
-        the acknowledgements."""
+        """Whether the last push could not send everything. The next `send` then yields to the event
+        loop first, so that acknowledgements are read.
+        """
         self._closed = False
         self._has_waited = False
-        """Whether a drain or the program's end has waited for acknowledgements."""
+        """Whether `drain` or the exit handler has waited for acknowledgements."""
         self._close_finished: threading.Event | None = None
-        """Made when the program's end asks the loop's thread to close the socket."""
+        """Set when the loop's thread has closed the socket at exit. None until the exit handler
+        asks for that.
+        """
         self._fault: zmq.ZMQError | None = None
         self._fault_raised = False
         self._postponed = 0
@@ -98,7 +101,8 @@ class _LoopSocket:
         close_at_exit(self, self.socket)
 
     def __del__(self) -> None:
-        # The loop refers to an open socket, so this one has outlived its loop.
+        # The event loop holds a reference to an open socket. So an open socket that is being
+        # collected has outlived its loop.
         if not getattr(self, "_closed", True):
             with contextlib.suppress(Exception):  # modules may be gone at interpreter exit
                 close_abandoned(self)
@@ -113,7 +117,8 @@ class _LoopSocket:
     def _send_at_exit(self) -> tuple[bool, bool]:
         self._has_waited = True
         if self._loop.is_running() and self._loop is not _running_loop():
-            return False, not self._closed and self._end.awaits_peer()  # its thread still sends
+            # The loop is running in another thread, which does the sending.
+            return False, not self._closed and self._end.awaits_peer()
         heard = self._end.catch_up()
         self._end.tick()
         self._end.push()
@@ -131,7 +136,7 @@ class _LoopSocket:
             self._loop.call_soon_threadsafe(self.close)
             self._loop.call_soon_threadsafe(self._close_finished.set)
         else:
-            self._waiters.clear()  # their tasks never run again
+            self._waiters.clear()  # the loop has stopped, so the waiting tasks will never run again
             self.close()
 
     def abandon(self) -> None:
@@ -270,7 +275,8 @@ class _LoopSocket:
             return
         try:
             if not self._may_read():
-                self._more()  # otherwise its descriptor would stay readable
+                # Checking the events resets the descriptor, which would otherwise stay readable.
+                self._more()
                 return
             if self._end.take_in() == zmq_limits.ZMQ_TAKE:
                 self._look_soon()
@@ -331,8 +337,9 @@ class _LoopSocket:
                     self._end.catch_up()
                 else:
                     self._end.take_in()  # read the rest later: other tasks need the loop
-            # Don't time out a peer whose messages are merely unread. If the loop was blocked, they
-            # may still be in the network, because ZeroMQ's read-ahead is limited.
+            # Don't time out a peer whose messages just haven't been read yet. If the loop was
+            # blocked, those messages may still be in the network, because ZeroMQ reads only so far
+            # ahead.
             if self._may_read():
                 if (late or self._more()) and self._postponed < _MAX_POSTPONED:
                     self._postponed += 1
@@ -347,13 +354,14 @@ class _LoopSocket:
 
     def _tick_again(self) -> None:
         self._tick_due = self._loop.time() + zmq_limits.ZMQ_TICK
-        # Weak, because a cycle would keep the socket open after its loop, and block `Context.term`.
+        # Keep only a weak reference to the timer. A reference cycle would keep the socket open
+        # after its loop has ended, which would block `Context.term`.
         self._ticker = weakref.ref(self._loop.call_at(self._tick_due, self._tick))
 
     # --- waiting --------------------------------------------------------------------------------
 
     async def _change(self) -> None:
-        """Wait until something may have changed."""
+        """Wait until the socket's state may have changed. Raise if the socket is closed."""
         self._check_open()
         await self._wait()
         self._check_open()
@@ -544,7 +552,8 @@ class TlsDealer(DealerSessions, _LoopSocket):
 
     def _raise_unreported(self) -> None:
         super()._raise_unreported()
-        # The last messages may have been retried, and failed for the same reason.
+        # Don't raise the same error twice. The last messages may have been retried in a new
+        # session, and failed for the reason that the application has already seen.
         if str(self._machine.error) != self._last_raised:
             self._machine.raise_at_end()
 

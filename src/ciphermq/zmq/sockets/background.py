@@ -63,7 +63,7 @@ class BackgroundSocket(ABC):
         self._pushes = 0
         self._ticked = 0.0
         self._send_due = threading.Event()
-        """Whether the thread has to send the queued messages."""
+        """Set when the thread has to send the queued messages."""
         self._tail_from = _NO_TAIL
         self._tail_delay = limits.ZMQ_TAIL_DELAY
         self._retries_slowly = False
@@ -72,11 +72,15 @@ class BackgroundSocket(ABC):
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
         self._close_deadline: float | None = None
-        """When the first call of `close` stops waiting for the peer, or None before that call."""
+        """The time at which the first call of `close` stops waiting for the peer. None before that
+        call.
+        """
         self._close_finished = threading.Event()
         self._program_ends = False
         self._collected = False
-        """Whether `at_exit` has taken over from the thread."""
+        """Whether the socket is being garbage-collected, so that `at_exit` takes over from the
+        thread.
+        """
         self.socket.on_endpoint = weakref.WeakMethod(self._begin)
         leave_to_parent(self)
         close_at_exit(self, self.socket, self._socket_lock)
@@ -157,7 +161,7 @@ class BackgroundSocket(ABC):
         self._ticked = now
         # Read first, so that a peer whose messages are merely unread doesn't time out.
         came = self._end.catch_up()
-        if self._may_read():  # otherwise this side has stopped reading
+        if self._may_read():  # if this side has stopped reading, the peer's silence proves nothing
             self._end.tick()
         self._push()
         return came
@@ -218,7 +222,8 @@ class BackgroundSocket(ABC):
             else:
                 self._push()
                 if self._end.pending():
-                    # An acknowledgement may have come. The window limits how much else this reads.
+                    # An acknowledgement may have arrived and opened the send window. The peer's own
+                    # window limits how many other messages this reads.
                     self._end.take_in()
                     self._push()
             self._retries_slowly = self._end.pending()

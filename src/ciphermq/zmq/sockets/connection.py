@@ -1,8 +1,8 @@
-"""A connection over ZeroMQ: a `FrameConnection` uses its `TlsSession` as it uses TCP.
+"""A connection over ZeroMQ, which a `FrameConnection` uses in the same way as a TCP connection.
 
 Written bytes wait here until the session's window has capacity, and count as sent once the peer has
-acknowledged them. A paused handler's unread messages are not acknowledged. That closes
-the peer's window, as in TCP.
+acknowledged them. While the handler has paused reading, received messages are not acknowledged.
+That closes the peer's window, as in TCP.
 """
 
 from __future__ import annotations
@@ -97,12 +97,15 @@ class ZmqTlsConnection(TlsConnection):
 
     @property
     def sent(self) -> int:
-        """Approximate number of bytes that the peer has acknowledged: encryption adds some."""
+        """The number of bytes that the peer has acknowledged. It is approximate, because encryption
+        adds some bytes.
+        """
         return self._written - self.unsent
 
     def write(self, parts: Iterable[Buffer]) -> None:
         """Encrypt and send as much as the window allows; the rest follows later."""
-        # The handler may answer data from before a bad record until its `lost` is called.
+        # Ignore writes after a bad TLS record. Until its `lost` is called, the handler may still be
+        # answering earlier data.
         if self._discarding or self._closing or self._pump.error is not None:
             return
         for part in parts:
@@ -135,7 +138,7 @@ class ZmqTlsConnection(TlsConnection):
             self._reason = error
         self._discarding = True
         if not self._finishing:
-            # The peer only needs to know that the connection is gone.
+            # Send only a RESET, because the peer just needs to know that the connection is gone.
             head = PacketHeader(PacketKind.RESET, self.session.token)
             self._try(reset_message(self._envelope, head, "its connection was ended"))
             self._finish()
@@ -172,12 +175,12 @@ class ZmqTlsConnection(TlsConnection):
         self._send_window()
 
     def unreachable(self, why: str = "") -> None:
-        """ZeroMQ has no route to the peer any more."""
+        """End the connection, because ZeroMQ no longer has a route to the peer."""
         end = f": {why}" if why else ""
         self._lost(ConnectionLost(f"ZeroMQ has no connection to {self.peer_name} any more{end}"))
 
     def _receive_held(self) -> None:
-        """Decrypt the received messages while the handler reads."""
+        """Decrypt the received messages until the handler pauses reading."""
         self._deferred = False
         try:
             while self._held and self._reading and not self._discarding:
@@ -212,7 +215,8 @@ class ZmqTlsConnection(TlsConnection):
 
     def _flow(self) -> None:
         """Send as much as the window allows."""
-        if self._finishing:  # after a bad record nothing can be encrypted
+        # The connection is ending, possibly after a bad record, when nothing can be encrypted.
+        if self._finishing:
             return
         session, plain = self.session, self._plain
         while session.has_capacity and plain and not self._stuck:
@@ -234,8 +238,8 @@ class ZmqTlsConnection(TlsConnection):
             self._finish()
 
     def _send_next(self) -> bool:
-        # At most one message may be stuck. Otherwise answers would pile up for a peer that requests
-        # them and reads none. The rest stays in the session.
+        # Take no further message from the session while one is stuck because ZeroMQ's queue is
+        # full. Otherwise answers would pile up for a peer that sends requests and reads nothing.
         if self._stuck or (message := self.session.message()) is None:
             return False
         if not self._try(message):
@@ -280,14 +284,14 @@ class ZmqTlsConnection(TlsConnection):
         self._finish()
 
     def _finish(self) -> None:
-        """End in the next iteration of the loop, as a transport does."""
+        """End the connection in the next iteration of the loop, as an asyncio transport does."""
         if not self._finishing:
             self._finishing = True
             self._loop.call_soon(self._end, None)
 
 
 class _Dealer:
-    """The socket of one connection."""
+    """The DEALER socket of one client connection."""
 
     def __init__(self, where: HostPort) -> None:
         sock = new_socket(zmq.DEALER)

@@ -2,8 +2,9 @@
 
 A thread that encrypts a stream of large messages wakes ZeroMQ's thread with each packet, and
 continues. If all CPUs are busy, ZeroMQ's thread may not run for milliseconds, until the window is
-full, and meanwhile the receiver is idle. So the sender yields the CPU after a large packet. Other
-programs that want the CPU may keep it for longer, so after a slow yield the next ones are skipped.
+full, and meanwhile the receiver is idle. So the sender yields the CPU after a large packet. A yield
+may also hand the CPU to another program that keeps it for longer. So after a slow yield, the next
+yields are skipped.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ ZMQ_SLOW_YIELD: Final = 0.0005
 time for a megabyte."""
 
 ZMQ_YIELDS_SKIPPED: Final = 256
-"""Maximum yields to skip after slow ones. Yields then cost one per cent of the time."""
+"""Maximum yields to skip after repeated slow yields. At this maximum, yields cost one per cent of
+the time.
+"""
 
 
 class CpuYield:
@@ -42,7 +45,7 @@ class CpuYield:
         step_back: Callable[[], None] = _yield_processor,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`step_back` lets another thread run, if one waits for this processor."""
+        """`step_back` is the function that yields the CPU to any thread that is waiting for it."""
         self._yield_processor = step_back
         self._clock = clock
         self._leave_out = 0

@@ -23,7 +23,7 @@ class ServerAddresses:
         self._addresses: deque[str] = deque()
 
     def __len__(self) -> int:
-        """The number of servers; 1 also for a socket that was bound."""
+        """Return the number of servers. It is at least 1, even for a socket that was only bound."""
         return max(1, len(self._addresses))
 
     def add(self, address: str) -> None:

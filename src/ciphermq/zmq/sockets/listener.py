@@ -64,8 +64,9 @@ class ZmqListener:
         self._stopping = False
 
     def start(self) -> HostPort:
-        """Listen; returns the bound address. `ConfigError` with the address when that fails."""
-        # A context of its own, so that its threads end with it and other sockets don't delay them.
+        """Start listening, and return the bound address. Raises `ConfigError` if that fails."""
+        # Use a separate ZeroMQ context, so that its threads end with the listener and other sockets
+        # don't delay them.
         self._zmq = zmq.Context()
         sock = self._zmq.socket(zmq.ROUTER)
         configure(sock)
@@ -146,9 +147,9 @@ class ZmqListener:
             self._send(reset_message(envelope, head, reason))
             return None
         if len(self._handshakes) >= limits.MAX_HANDSHAKES:
-            # A flood of new identities must not keep later clients out. The oldest handshake is
-            # removed here, since it ends only in the loop's next iteration, and many more
-            # identities may come before that.
+            # Drop the oldest handshake, so that a flood of new peers can't keep later clients out.
+            # Remove it from the tables now: `abort` takes effect only in the loop's next iteration,
+            # and many more peers may arrive before that.
             oldest, first = next(iter(self._handshakes.items()))
             self._forget(oldest, first)
             first.abort()
@@ -178,7 +179,8 @@ class ZmqListener:
 
     def _failed(self, key: _Key, error: CipherMQError) -> None:
         connection = self._connections.get(key)
-        if connection is not None:  # otherwise it was displaced, which is counted already
+        # Otherwise a newer handshake has displaced it, and that has been counted.
+        if connection is not None:
             self._acceptor.failed(connection.peer, error)
 
     def _handshake_done(self, key: _Key) -> None:
@@ -204,14 +206,17 @@ class ZmqListener:
             self._acceptor.counters.add("zmq_dropped")
 
     def _tick(self) -> None:
-        # First, so that a connection that fails does not stop the timers of all others.
+        # Schedule the next tick first, so that an error in one connection can't stop the timers of
+        # all others.
         self._ticker = asyncio.get_running_loop().call_later(zmq_limits.ZMQ_TICK, self._tick)
         for connection in list(self._connections.values()):
             connection.tick()
 
 
 def _format_host(host: str) -> str:
-    """The host for ZeroMQ, which resolves only addresses and names of interfaces."""
+    """Return the host in a form that ZeroMQ can bind to, which is an address or an interface's
+    name.
+    """
     if host in ("0.0.0.0", "::", "*"):  # noqa: S104 - only compared
         return "*"
     if host == "localhost":

@@ -22,7 +22,7 @@ _MOST_ASKED: Final = 4096
 
 
 class SocketLock:
-    """The lock of one socket. Take `lock` directly if it is free; else call `enter`."""
+    """The lock of one socket. Acquire `lock` directly if it is free, and otherwise call `enter`."""
 
     def __init__(self, sock: zmq.Socket[bytes]) -> None:
         self._sock = sock
@@ -55,14 +55,15 @@ class SocketLock:
         self.lock.release()
 
     def enter(self) -> None:
-        """Take the lock; a thread that holds it while it waits for messages releases it."""
+        """Ask the thread that holds the lock to release it, and then take it."""
         with self._asks:
             self.ring()
             self.lock.acquire()
 
     def ring(self) -> None:
         """Wake the thread that holds the lock while it waits for messages."""
-        with contextlib.suppress(BlockingIOError):  # the pipe is full of requests
+        # The pipe is full, so the holder will wake up anyway.
+        with contextlib.suppress(BlockingIOError):
             os.write(self._ask, b"?")
 
     # --- with the lock held -------------------------------------------------------------------
@@ -73,12 +74,12 @@ class SocketLock:
 
     @property
     def line(self) -> bool:
-        """Whether another thread waits for messages."""
+        """Whether another thread is queued to wait for messages."""
         return self._line.locked()
 
     def wait(self, milliseconds: int) -> None:
         """Wait until a message may have come, or another thread requests the lock."""
-        # The descriptor signals only changes since the last check of the events.
+        # ZeroMQ's descriptor is edge-triggered, so check for a message that is already there.
         if has_input(self._sock):
             return
         for descriptor, _ in self._poll.poll(milliseconds):
@@ -95,7 +96,8 @@ class SocketLock:
             if self._line.acquire(timeout=max_wait):
                 try:
                     with self._asks:
-                        pass  # the thread that requested the lock holds it now
+                        # Getting `_asks` means that the thread that requested the lock has got it.
+                        pass
                     taken = self.lock.acquire(timeout=max_wait)
                 finally:
                     self._line.release()

@@ -38,7 +38,8 @@ class ZmqReader:
 
     def send(self, frames: list[Buffer]) -> None:
         """Send a message, whole or not at all; raises `zmq.ZMQError` as ZeroMQ does."""
-        self._look_soon()  # first, since a send that fails resets the descriptor too
+        # Schedule the check first, because even a failed send resets the descriptor.
+        self._look_soon()
         write(self.sock, frames)
 
     def close(self) -> None:

@@ -35,8 +35,9 @@ def guarded(on_end: OnEnd | None) -> OnEnd | None:
 def dealer_machine(
     tls: ssl.SSLContext, kind: PacketKind, server_name: str, *, bare: bool, times: Timeouts | None
 ) -> DealerMachine:
-    """The state machine for a DEALER, or for a REQ if `kind` is REQUEST; only a REQ can be
-    `bare`."""
+    """Return the state machine for a DEALER, or for a REQ if `kind` is REQUEST. Only a REQ can be
+    `bare`.
+    """
     if bare and kind is not PacketKind.REQUEST:
         raise UsageError("the bare protocol is for TlsReq")
     return DealerMachine(
@@ -50,8 +51,9 @@ def dealer_machine(
 
 
 class ClientNames:
-    """Returns the client id in a certificate. Raises `CertificateError` for one that is not
-    admitted."""
+    """A callable that returns the client id in a certificate. It raises `CertificateError` if the
+    certificate is not admitted.
+    """
 
     def __init__(self, tls: ssl.SSLContext) -> None:
         """`tls` is the server's context, which may be replaced later."""
@@ -68,7 +70,7 @@ class ClientNames:
 
 
 def socket_type(kind: PacketKind) -> int:
-    """The ZeroMQ socket type for sessions of this kind."""
+    """Return the ZeroMQ socket type for sessions of this kind."""
     return zmq.REQ if kind is PacketKind.REQUEST else zmq.DEALER
 
 

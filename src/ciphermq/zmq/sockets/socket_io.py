@@ -28,7 +28,9 @@ from ciphermq.zmq.sockets.cpu_yield import CpuYield
 from ciphermq.zmq.sockets.failover import ServerAddresses
 
 _COPIED: Final = 256
-"""Shorter frames are envelopes and headers: copying them costs less than keeping them."""
+"""Frames below this size, such as envelopes and headers, are copied. That is cheaper than keeping a
+view of them.
+"""
 
 # Plain integers, because combining two of pyzmq's flags costs as much as sending a frame.
 NOBLOCK: Final = int(zmq.NOBLOCK)
@@ -47,10 +49,14 @@ _CATCH_UP: Final = 64
 checks."""
 
 _UNUSED_LINGER: Final = 100
-"""Milliseconds for the close_notify of a session that has carried no message."""
+"""The LINGER in milliseconds for a session that has carried no message, and only has to send its
+close_notify.
+"""
 
 _FAREWELL_TIME: Final = 0.25
-"""Seconds that a program's end waits for ZeroMQ to write a close_notify, if no message waits."""
+"""How many seconds the exit waits for ZeroMQ to write a close_notify, if all messages are
+acknowledged.
+"""
 
 _FIRST_ACK_DELAY: Final = 0.001
 """Seconds until a closing socket asks again for acknowledgements. The delay doubles each time, so
@@ -68,9 +74,9 @@ class RawSocket(zmq.Socket[bytes]):
     guard: threading.RLock
     """Held for the application's calls, and by the background thread."""
     on_endpoint: Callable[[], Callable[[], None] | None] | None = None
-    """A weak reference to what is called after each `bind` and `connect`."""
+    """A weak reference to the callback that runs after each `bind` and `connect`."""
     on_close: Callable[[], None] | None = None
-    """Called before anybody but the TLS socket closes this one."""
+    """A callback that runs before this socket is closed by anything other than its TLS socket."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         self.guard = threading.RLock()
@@ -96,8 +102,9 @@ class RawSocket(zmq.Socket[bytes]):
     @contextmanager
     def _new_endpoint(self, address: str) -> Iterator[None]:
         with self.guard:
-            # An endpoint copies the option. If it stayed set, later host names would be resolved
-            # to IPv6 addresses, where their server may not listen.
+            # Enable IPv6 for this endpoint only, which keeps its own copy of the option. If the
+            # option stayed set, later host names would resolve to IPv6 addresses, where their
+            # server may not listen.
             only_now = ":" in _host_of(address) and not self.get(zmq.IPV6)
             if only_now:
                 self.set(zmq.IPV6, 1)
@@ -147,7 +154,9 @@ class ReqSocket(RawSocket):
 
 
 def new_socket(kind: int, context: zmq.Context[Any] | None = None) -> RawSocket:
-    """A blocking socket, even if `context` (by default the process's own) makes others."""
+    """Return a blocking socket, even if `context` normally makes asyncio sockets. The default
+    context is the process's shared one.
+    """
     made: RawSocket = (context or zmq.Context.instance()).socket(
         zmq.DEALER if kind == zmq.REQ else kind,
         socket_class=ReqSocket if kind == zmq.REQ else RawSocket,
@@ -156,7 +165,9 @@ def new_socket(kind: int, context: zmq.Context[Any] | None = None) -> RawSocket:
 
 
 def new_token() -> bytes:
-    """A random token: an attacker who could guess it could end the session."""
+    """Return a new session token. It is random, because an attacker who guessed it could end the
+    session.
+    """
     return secrets.token_bytes(TOKEN_SIZE)
 
 
@@ -177,9 +188,9 @@ fit the CPU's caches."""
 
 
 def size_buffer(sock: zmq.Socket[bytes], address: str) -> None:
-    """Set the buffers before a socket binds or connects: small ones on the loopback
-    (`ZMQ_LOCAL_BUFFER`), the system's default elsewhere. Keeps the application's own
-    setting."""
+    """Set the send buffer before a socket binds or connects: `ZMQ_LOCAL_BUFFER` for loopback, and
+    the system's default elsewhere. A size that the application has set is kept.
+    """
     if sock.sndbuf in (-1, ZMQ_LOCAL_BUFFER):
         sock.sndbuf = ZMQ_LOCAL_BUFFER if _is_loopback(address) else -1
 
@@ -191,7 +202,9 @@ def connect(sock: zmq.Socket[bytes], address: str) -> None:
 
 
 def _host_of(address: str | bytes) -> str:
-    """The host in a TCP endpoint, which may begin with a source address and ";"; else empty."""
+    """Return the host of a TCP endpoint, or "" for another kind of endpoint. A TCP endpoint may
+    begin with a source address and ";".
+    """
     if not isinstance(address, str) or not address.startswith("tcp://"):
         return ""
     return address[len("tcp://") :].rpartition(";")[2].rpartition(":")[0].strip("[]")
@@ -206,7 +219,9 @@ def _is_loopback(address: str) -> bool:
 
 
 def read(sock: zmq.Socket[bytes], flags: int) -> list[Buffer]:
-    """The next message, without copying its large frames; raises as `zmq.Socket` does."""
+    """Receive the next message without copying its large frames. Raises the errors of
+    `zmq.Socket`.
+    """
     frames: list[Buffer] = []
     while True:
         frame = _recv(sock, flags, False)
@@ -231,7 +246,7 @@ def has_input(sock: zmq.Socket[bytes]) -> bool:
 
 
 class _SocketIO:
-    """The common part of both sides."""
+    """The part that `DealerIO` and `RouterIO` have in common."""
 
     sock: zmq.Socket[bytes]
     machine: DealerMachine | RouterMachine
@@ -242,7 +257,7 @@ class _SocketIO:
         connect(self.sock, address)
 
     def begin(self) -> None:
-        """The socket has been bound or connected."""
+        """Note that the socket has been bound or connected."""
 
     def pending(self) -> bool:
         """Return whether queued messages wait to be sent."""
@@ -277,7 +292,9 @@ class _SocketIO:
         return self._next_ack_request - now
 
     def _unless_ended(self, reason: str) -> str:
-        """Why messages are unacknowledged: `reason`, unless the socket could not send any more."""
+        """Return `reason`, unless the real reason for unacknowledged messages is that the ZeroMQ
+        context has ended.
+        """
         try:
             has_input(self.sock)
         except zmq.ZMQError:
@@ -285,8 +302,9 @@ class _SocketIO:
         return reason
 
     def take_in(self) -> int:
-        """Read up to `ZMQ_TAKE` messages, but none while too many wait for the application;
-        returns how many there were."""
+        """Read up to `ZMQ_TAKE` messages, and return their number. Stop early if too many messages
+        are waiting for the application.
+        """
         machine, now = self.machine, time.monotonic()
         for count in range(zmq_limits.ZMQ_TAKE):
             if len(machine.inbox) >= zmq_limits.ZMQ_INBOX:
@@ -344,8 +362,9 @@ class DealerIO(_SocketIO):
         self.machine.awaits_acks = False
 
     def unacknowledged(self) -> tuple[int, str]:
-        """Return how many messages the server has not acknowledged, sent or not, and why. Messages
-        of a session whose error the application has got don't count."""
+        """Return how many messages, sent or unsent, the server has not acknowledged, and why.
+        Messages of a failed session don't count once the application has seen its error.
+        """
         machine = self.machine
         messages = len(machine.waiting.messages) + machine.unacknowledged + machine.lost
         if machine.established:
@@ -355,7 +374,7 @@ class DealerIO(_SocketIO):
         return messages, str(machine.error or self._unless_ended(reason))
 
     def time_to_write(self) -> float:
-        """Return how many seconds ZeroMQ's queue is worth waiting for after a close."""
+        """Return how many seconds to wait after a close for ZeroMQ to write its queue."""
         if self.machine.unacknowledged:
             return math.inf
         return _FAREWELL_TIME if self.machine.established else 0.0
@@ -365,8 +384,9 @@ class DealerIO(_SocketIO):
         return bool(self._stuck)
 
     def pending(self) -> bool:
-        """Whether queued messages may be sent. They are held until the application has seen the
-        last error."""
+        """Return whether queued messages are ready to be sent. After an error they are held back
+        until the application has seen it.
+        """
         return self.machine.error is None and (bool(self._stuck) or self.machine.pending)
 
     def push(self) -> None:
@@ -384,7 +404,7 @@ class DealerIO(_SocketIO):
         for frames in machine.outgoing(time.monotonic()):
             if (
                 machine.moves != self._moves
-            ):  # a new session, for another server or a new connection
+            ):  # the last session has failed, so fail over or reconnect
                 self._moves = machine.moves
                 if self._servers.rotate(afresh=machine.bare):
                     stuck.clear()
@@ -395,13 +415,13 @@ class DealerIO(_SocketIO):
 
     def tick(self) -> None:
         for frames in self.machine.tick(time.monotonic()):
-            if not self._stuck:  # keeps the order; `tick` will repeat these
+            if not self._stuck:  # don't overtake stuck messages; a later `tick` will repeat these
                 self._sent(frames)
 
     def end_sessions(self) -> None:
         """Send the messages that end the sessions."""
         if not self.machine.used and self.sock.linger:
-            # Only a handshake or a close_notify waits, which must not hold up `Context.term`.
+            # Only a handshake or a close_notify is queued, which must not hold up `Context.term`.
             self.sock.linger = _UNUSED_LINGER if self.machine.established else 0
         for frames in self.machine.close():
             self._sent(frames)
@@ -449,8 +469,9 @@ class RouterIO(_SocketIO):
         return outstanding + machine.lost, reason
 
     def time_to_write(self) -> float:
-        """Return how many seconds ZeroMQ's queue is worth waiting for after a close. The queue may
-        hold answers to REQ sockets, which are never acknowledged."""
+        """Return how many seconds to wait after a close for ZeroMQ to write its queue. The queue
+        may hold answers to REQ sockets, which are never acknowledged.
+        """
         return math.inf if self.machine.peers else 0.0
 
     def push(self) -> None:
@@ -468,7 +489,7 @@ class RouterIO(_SocketIO):
             else:
                 self._cpu_yield.after_send(frames)
         if gone:
-            self.catch_up()  # their last messages, such as close_notify, may have come
+            self.catch_up()  # the peers' last messages, such as close_notify, may have arrived
             for peer in gone:
                 machine.unreachable(peer)
 

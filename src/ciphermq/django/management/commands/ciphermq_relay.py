@@ -25,7 +25,8 @@ class RelayCommand(BaseCommand):
     """Finds the Outbox, and runs its relay."""
 
     help = "Send the messages of the project's Outbox, until SIGTERM or Ctrl-C."
-    requires_system_checks = ()  # some need the database, for which a relay waits
+    # Some checks need the database, but a relay should wait for it instead of failing.
+    requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
@@ -52,7 +53,7 @@ def _named(path: str) -> PostgresOutbox:
         found = resolve_name(path)
     except (ImportError, AttributeError, ValueError) as error:
         if any(frame.name == "<module>" for frame in extract_tb(error.__traceback__)):
-            raise  # the project's own error, whose author needs to see where
+            raise  # the error is in the project's own module, so show its traceback
         raise CommandError(f"{path} can't be imported: {error}") from error
     if not isinstance(found, PostgresOutbox):
         raise CommandError(f"{path} is not a PostgresOutbox: give a path such as {_EXAMPLE}")
@@ -60,7 +61,9 @@ def _named(path: str) -> PostgresOutbox:
 
 
 def _only_outbox() -> PostgresOutboxStore:
-    """The project's own object, since that has the identity and the settings of receipts."""
+    """Find the project's only Outbox. The project's own object is needed, because it has the
+    identity and the settings for receipts.
+    """
     autodiscover_modules("tasks", "outbox")
     if urls := getattr(settings, "ROOT_URLCONF", None):
         import_module(urls)

@@ -17,7 +17,8 @@ class RunCommand(BaseCommand):
     """Imports a service, and runs it."""
 
     help = "Run a service's handlers and its relay, until SIGTERM or Ctrl-C."
-    requires_system_checks = ()  # some need the database, for which a service waits
+    # Some checks need the database, but a service should wait for it instead of failing.
+    requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
