@@ -58,7 +58,7 @@ class _BoundedQueueHandler(QueueHandler):
     def __init__(self, target: Queue[logging.LogRecord]) -> None:
         super().__init__(target)
         self.dropped = 0
-        self._admitted = 0
+        self._drops_reported = 0
         self._notes_put = 0
         self.notes_written = 0
         """How many of the queued message lines are written; the listener thread counts them."""
@@ -97,14 +97,14 @@ class _BoundedQueueHandler(QueueHandler):
 
     def admit(self) -> None:
         """Log how many lines were dropped, once the queue has capacity again."""
-        missing = self.dropped - self._admitted
+        missing = self.dropped - self._drops_reported
         if not missing:
             return
         text = f"{missing} log lines were dropped: the log's disk or terminal was too slow"
         name = f"{ROOT}.telemetry"
         line = logging.LogRecord(name, logging.WARNING, __file__, 0, text, None, None)
         if self._offer(line):
-            self._admitted += missing
+            self._drops_reported += missing
 
     def _offer(self, record: logging.LogRecord) -> bool:
         try:

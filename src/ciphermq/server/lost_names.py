@@ -216,7 +216,7 @@ class LostNames:
             if info is not None and info.spec.inbox:
                 waits = isinstance(wanted, frames.KeyGet) or not self._has_inbox(name)
             elif inbox or not self._exists(kind, name):
-                waits = self._comes_back(awaited, client, kind, name)
+                waits = self._should_wait(awaited, client, kind, name)
             else:
                 waits = False
             if waits:
@@ -226,7 +226,7 @@ class LostNames:
                 )
         return error
 
-    def _comes_back(self, awaited: NameList, client: str, kind: Kind, name: str) -> bool:
+    def _should_wait(self, awaited: NameList, client: str, kind: Kind, name: str) -> bool:
         """Whether `client` should wait for a missing name.
 
         It never waits for a queue or exchange that it must declare itself.

@@ -88,7 +88,7 @@ class PublishHandler:
             if frame.due_ms:
                 self._check_due(frame.due_ms, header)
             elif frame.transient and context.transient.enabled:
-                self._pass_on(seq, header, frame.sealed)
+                self._publish_transient(seq, header, frame.sealed)
                 return
             outcome = context.engine.publish(
                 PublishRequest(self._client, header, frame.sealed, frame.due_ms)
@@ -99,7 +99,7 @@ class PublishHandler:
         when_done(outcome, partial(self._on_outcome, seq, header, frame.sealed))
         context.backpressure.check(self._read_pause)
 
-    def _pass_on(self, seq: int, header: Header, sealed: Sealed) -> None:
+    def _publish_transient(self, seq: int, header: Header, sealed: Sealed) -> None:
         """Pass a transient batch to a consumer.
 
         It is not traced, because that would write to the disk.

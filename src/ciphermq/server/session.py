@@ -258,10 +258,10 @@ class Session:
 
     def _on_writable(self) -> None:
         """Resume requests and deliveries, because the connection's buffer has drained."""
-        self._let_requests_go_on()
+        self._wake_requests()
         self.consuming.resume()
 
-    def _let_requests_go_on(self) -> None:
+    def _wake_requests(self) -> None:
         """Wake the requests that wait for the connection's buffer, so that they check it again."""
         self._writable.set()
         self._writable.clear()
@@ -319,7 +319,7 @@ class Session:
         context = self._context
         context.sessions.pop(self, None)
         context.backpressure.forget(self._read_pause)
-        self._let_requests_go_on()
+        self._wake_requests()
         self.consuming.end(lost=reason is not None)
         record_end(context, self.client, self.connection, reason)
         fields = {"client": self.client, "peer": self.connection.peer}

@@ -230,7 +230,9 @@ class TransientQueues:
             return
         while queue.waiting:
             batch, sealed = queue.waiting[0]
-            if (error := self._obstacle(batch)) is None and not self._deliver(batch, sealed):
+            if (error := self._why_undeliverable(batch)) is None and not self._deliver(
+                batch, sealed
+            ):
                 break
             queue.waiting.popleft()
             queue.memory -= batch.size + _OVERHEAD
@@ -239,7 +241,7 @@ class TransientQueues:
                 self._settle(batch, batch.live, error)
         self._forget_if_unused(queue)
 
-    def _obstacle(self, batch: _TransientBatch) -> CipherMQError | None:
+    def _why_undeliverable(self, batch: _TransientBatch) -> CipherMQError | None:
         queue = batch.queue
         if not queue.consumers and (
             _is_deserted(queue)

@@ -297,17 +297,19 @@ class Access:
             or Relation.ADMINISTRATOR in relation
             or Relation.MEMBER in right & relation
             or (action is Action.DEAD_LETTER and Relation.OWNER in relation)
-            or _own(resource, client)
+            or _is_own_despite_rules(resource, client)
         )
         by_ownership = ignores_rules or not self.has_rules(client)
         if by_ownership and (allowing := right & relation):
-            return Decision(True, _why(allowing))
+            return Decision(True, _why_allowed(allowing))
         wanted = (*(actions or ()), "administer")
         for rule in () if ignores_rules else rules:
             if any(rule.grants(wanted, _OBJECT[resource.kind], name) for name in _names(resource)):
                 return Decision(True, f"rule {rule.number} grants it: {rule.text}")
         if by_ownership:
-            return Decision(False, _who(right, resource), self._suggest(client, actions, resource))
+            return Decision(
+                False, _why_refused(right, resource), self._suggest(client, actions, resource)
+            )
         bound = ", ".join(str(rule.number) for rule in rules if rule.replaces_ownership)
         said = (
             f"it may do what its rules grant, and none of them grants this (of [access]: {bound})"
@@ -382,7 +384,7 @@ class Access:
             # A client with rules must not learn whether the queue exists, so it always gets the
             # hint.
             if not resource.owner or self.has_rules(client):
-                reason += _if_group(action, resource)
+                reason += _missing_group_hint(action, resource)
             raise AccessRefused(f"{client!r} may not {action.value} {resource}: {reason}{rule}")
 
 
@@ -427,7 +429,7 @@ def format_rule(
     return "{" + ", ".join(pairs) + "}"
 
 
-def _own(resource: Resource, client: str) -> bool:
+def _is_own_despite_rules(resource: Resource, client: str) -> bool:
     """Whether the resource belongs to `client` regardless of rules."""
     if resource.owner != client:
         return False
@@ -465,7 +467,7 @@ def _lasting_name(resource: Resource) -> str:
     return resource.name
 
 
-def _if_group(action: Action, resource: Resource) -> str:
+def _missing_group_hint(action: Action, resource: Resource) -> str:
     """Return a hint for the refusal if the queue's name could be that of a missing group.
 
     A missing group looks like a plain queue, and the rule suggested for that queue would not help.
@@ -476,7 +478,7 @@ def _if_group(action: Action, resource: Resource) -> str:
     return f" (if it is a group, {owner!r} makes it with `ciphermq groups create`)"
 
 
-def _why(relation: Relation) -> str:
+def _why_allowed(relation: Relation) -> str:
     if Relation.ANYONE in relation:
         return "everyone may"
     if Relation.OWNER in relation:
@@ -484,7 +486,7 @@ def _why(relation: Relation) -> str:
     return "its members may" if Relation.MEMBER in relation else "an administrator may"
 
 
-def _who(allowed: Relation, resource: Resource) -> str:
+def _why_refused(allowed: Relation, resource: Resource) -> str:
     if not resource.owner and resource.kind in (ResourceKind.QUEUE, ResourceKind.EXCHANGE):
         return "there is none of that name, or it is the administrators'"
     if allowed == _MEMBER:

@@ -44,7 +44,7 @@ _HALF: Final = 16
 """The size in bytes of an id, and of a fingerprint."""
 _WHOLE: Final = 2 * _HALF
 _ROW: Final = _WHOLE + 2
-_NOBODY: Final = b"\xff\xff"
+_FORGOTTEN: Final = b"\xff\xff"
 """The client number that marks a row as forgotten."""
 _MAX_ROWS: Final = 0xFFFF
 """How many rows an index entry can address, and so how many clients a row can name."""
@@ -58,7 +58,7 @@ _TAG_SHIFT: Final = 40
 _NUMBER: Final = 0xFFFFFFFF
 _SHORT: Final = 8 * _ENTRY
 """A bucket of up to this many bytes isn't searched for stale entries."""
-_IN_A_BUCKET: Final = 32
+_BUCKET_ENTRIES: Final = 32
 """The approximate number of entries in a bucket when the table is full."""
 
 Ref = tuple[int, int, int, int]
@@ -111,7 +111,7 @@ class Dedup:
         self._numbered: dict[int, Slice] = {}
         self._last_number = 0
         self._closed = True
-        self._mask = (1 << max(4, (most // _IN_A_BUCKET).bit_length())) - 1
+        self._mask = (1 << max(4, (most // _BUCKET_ENTRIES).bit_length())) - 1
         self._index = [b""] * (self._mask + 1)
         self.store: SliceStore | None = None
         """Without a store, all slices stay in memory."""
@@ -168,7 +168,7 @@ class Dedup:
         number = rows[at + _WHOLE : at + _ROW]
         if isinstance(clients, dict):
             return clients.get(client) == number
-        return number != _NOBODY and clients[int.from_bytes(number, "big")] == client
+        return number != _FORGOTTEN and clients[int.from_bytes(number, "big")] == client
 
     def _contents(self, slice_: Slice) -> tuple[dict[str, bytes] | list[str], bytes | bytearray]:
         """Return the clients and the rows of a slice, from memory or from the store.
@@ -257,7 +257,7 @@ class Dedup:
                 }
                 slice_.rows = bytearray(rows)
                 self._free(slice_)
-            slice_.rows[at + _WHOLE : at + _ROW] = _NOBODY
+            slice_.rows[at + _WHOLE : at + _ROW] = _FORGOTTEN
             self._remove_from_index(key, at // _ROW, slice_.number)
             slice_.count -= 1
             self.entries -= 1
@@ -303,7 +303,7 @@ class Dedup:
         parts: dict[str, list[bytes]] = {}
         for at in range(0, len(rows), _ROW):
             number = rows[at + _WHOLE : at + _ROW]
-            if number != _NOBODY:
+            if number != _FORGOTTEN:
                 client = clients[int.from_bytes(number, "big")]
                 parts.setdefault(client, []).append(rows[at : at + _WHOLE])
         return DedupRecord(
@@ -364,7 +364,7 @@ class Dedup:
         # There may be a million rows, so `_add_to_index` is inlined here.
         index, mask, pack, number = self._index, self._mask, _INDEX.pack, restored.number
         for row, at in enumerate(range(0, len(rows), _ROW)):
-            if rows.startswith(_NOBODY, at + _WHOLE):
+            if rows.startswith(_FORGOTTEN, at + _WHOLE):
                 continue
             mixed = hash(rows[at : at + _HALF])
             index[mixed & mask] += pack(mixed >> _TAG_SHIFT & _MAX_ROWS, row, number)

@@ -25,7 +25,7 @@ from ciphermq.protocol import payload as naming
 from ciphermq.server.broker.queues import Queue, StoredBatch
 from ciphermq.server.broker.times import Times
 
-_SEALING: int = 16
+_OVERHEAD_FRACTION: int = 16
 """Sealing may add up to a sixteenth to a payload's size, because each chunk carries a key for each
 receiver.
 """
@@ -33,7 +33,7 @@ receiver.
 
 def most_sealed(most_bytes: int) -> int:
     """Return how many sealed bytes a payload of `most_bytes` may have."""
-    return most_bytes + most_bytes // _SEALING
+    return most_bytes + most_bytes // _OVERHEAD_FRACTION
 
 
 def not_the_next(queue: str, have: int, *, complete: bool) -> BadRequest:

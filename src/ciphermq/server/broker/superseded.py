@@ -29,7 +29,7 @@ class _TakenOver(NamedTuple):
     """Whether the delivery was a single poison-message candidate."""
 
 
-def _added(earlier: list[_TakenOver], new: list[_TakenOver]) -> list[_TakenOver]:
+def _merged(earlier: list[_TakenOver], new: list[_TakenOver]) -> list[_TakenOver]:
     """Merge both lists, leaving out settled messages and duplicates.
 
     A connection may last for months, so the list must not keep growing, and the connection's loss
@@ -75,7 +75,7 @@ class SupersededConsumers:
                 taken_over.append(_TakenOver(entry, bits, was_isolated))
         if taken_over:
             owner = id(consumer.sink.owner)
-            self._taken_over[owner] = _added(self._taken_over.get(owner, []), taken_over)
+            self._taken_over[owner] = _merged(self._taken_over.get(owner, []), taken_over)
 
     def ended(self, owner: object, *, lost: bool) -> None:
         """Note that a connection has ended. If it was `lost`, count the crash."""

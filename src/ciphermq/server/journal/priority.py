@@ -36,9 +36,9 @@ class WriterPriority:
     def __init__(self) -> None:
         self.idle = True
         """Whether the writer has nothing to do, so that the owner can skip `yield_to_writer`."""
-        self._left = math.inf
-        self._moved = threading.Lock()
-        self._moved.acquire()
+        self._call_began = math.inf
+        self._progress = threading.Lock()
+        self._progress.acquire()
         self._next = 0.0
         self._pause = _FIRST_PAUSE
 
@@ -47,32 +47,32 @@ class WriterPriority:
     def waiting(self) -> None:
         """Note that the writer is about to wait for an item."""
         self.idle = True
-        self._left = math.inf
-        if self._moved.locked():
-            self._moved.release()
+        self._call_began = math.inf
+        if self._progress.locked():
+            self._progress.release()
 
     def in_system_call(self) -> None:
         """Note that the writer is about to make a system call."""
-        self._left = clock.source.monotonic()
-        if self._moved.locked():
-            self._moved.release()
+        self._call_began = clock.source.monotonic()
+        if self._progress.locked():
+            self._progress.release()
 
     def running(self) -> None:
         """Note that the writer is running Python code again."""
         self.idle = False
-        self._left = 0.0
-        if self._moved.locked():
-            self._moved.release()
+        self._call_began = 0.0
+        if self._progress.locked():
+            self._progress.release()
 
     # --- called by the owner ------------------------------------------------------------------
 
     def yield_to_writer(self) -> None:
         """Block for a moment if the writer seems to be waiting for the GIL."""
         now = clock.source.monotonic()
-        if now - self._left < _YIELD_AFTER or now < self._next:
+        if now - self._call_began < _YIELD_AFTER or now < self._next:
             return
-        self._moved.acquire(blocking=False)  # clear an old signal
-        if self._moved.acquire(timeout=_MOMENT):
+        self._progress.acquire(blocking=False)  # clear an old signal
+        if self._progress.acquire(timeout=_MOMENT):
             self._pause = _FIRST_PAUSE
         else:
             self._next = clock.source.monotonic() + self._pause

@@ -183,18 +183,20 @@ class _Recovery:
                     self._usage.restored(known.segment)
         for scan, group in walk(self._files, self._directory, self._on_gap, first=first):
             if last is not None:
-                self._deliver(last.group)
+                self._replay_group(last.group)
             before, last = last, _Last(scan.header, group)
         if last is not None and self._torn_payload(last.group):
             last = before
         elif last is not None:
-            self._deliver(last.group)
+            self._replay_group(last.group)
         self._account()
         end = last.group if last else None
         self._check_bounds(end)
         bounds = self._bounds.bounds
         # On a copy-on-write file system even writing the last group again needs free space.
-        tail = reserve.retry(lambda: self._settle(last), end.end - end.start if end else BLOCK_SIZE)
+        tail = reserve.retry(
+            lambda: self._make_durable(last), end.end - end.start if end else BLOCK_SIZE
+        )
         count, size, _ = self._usage.totals()
         report = RecoveryReport(
             segments=count,
@@ -247,7 +249,7 @@ class _Recovery:
     def _last_segment(self) -> int:
         return list_segments(self._files, self._directory)[-1]
 
-    def _deliver(self, group: ScannedGroup) -> None:
+    def _replay_group(self, group: ScannedGroup) -> None:
         records = group.records
         if group.segment != self._segment:
             self._account()
@@ -293,7 +295,7 @@ class _Recovery:
 
     # --- making it durable ----------------------------------------------------------------------
 
-    def _settle(self, last: _Last | None) -> ActiveSegment | None:
+    def _make_durable(self, last: _Last | None) -> ActiveSegment | None:
         """Cut off what follows `last`, write `last` again and sync; return the last segment."""
         files = self._files
         segments = list_segments(files, self._directory)

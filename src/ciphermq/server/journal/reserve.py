@@ -21,7 +21,7 @@ _LEFT_STEPS: Final = 4
 """If the reserve can't be completed, it leaves this many steps of space free for the catalog and
 the audit trail.
 """
-_FOR_OTHERS: Final = 256 * limits.KIB
+_LOAN_BYTES: Final = 256 * limits.KIB
 """The bytes that are released for other files: either for a start before the journal is open
 (SQLite's shared memory and write-ahead log, the audit trail), or for a key record.
 """
@@ -109,8 +109,8 @@ class Reserve:
         """Release a little for the catalog; return False if the catalog has had its share."""
         if self._lent * _LENT_FRACTION >= self.size:
             return False
-        self._lent += _FOR_OTHERS
-        return self.release(_FOR_OTHERS)
+        self._lent += _LOAN_BYTES
+        return self.release(_LOAN_BYTES)
 
     def take_back(self, size: int) -> None:
         """Grow the reserve back to `size`, or as far as the free space allows."""
@@ -147,7 +147,7 @@ def free_space_for_start(files: Files, directory: Path) -> Iterator[None]:
     """
     held = 0
     with contextlib.suppress(OSError):
-        if (need := _FOR_OTHERS - files.free(directory)) > 0:
+        if (need := _LOAN_BYTES - files.free(directory)) > 0:
             with _locked_reserve(files, directory) as reserve:
                 held = reserve.held
                 reserve.release(need)

@@ -58,7 +58,7 @@ async def _decide(
 ) -> Decision:
     """Return the decision for the first needed action that is refused, or else for the first."""
     try:
-        needed, resource = await _meant(context, client, action, wanted)
+        needed, resource = await _actions_and_resource(context, client, action, wanted)
     except AccessRefused as error:
         return Decision(False, str(error))
     decisions = [context.access.explain(client, each, resource) for each in needed]
@@ -73,7 +73,7 @@ async def _decide(
     return decision._replace(rule=rule)
 
 
-async def _meant(
+async def _actions_and_resource(
     context: ServerContext, client: str, action: str, wanted: ObjectPattern
 ) -> tuple[tuple[Action, ...], Resource]:
     if wanted.kind == "broker":

@@ -36,7 +36,7 @@ from ciphermq.server.settings.server import (
     sections,
 )
 
-_WRITTEN: Final = "logging"
+_CREATES_ITS_FILES: Final = "logging"
 """The section whose files need not exist, because the server creates them."""
 
 V1_MARK: Final = "connection_type"
@@ -189,7 +189,7 @@ def check_files(settings: ServerSettings, path: Path) -> None:
     """
     path = path.absolute()
     for name, kind in sections().items():
-        if name == _WRITTEN:
+        if name == _CREATES_ITS_FILES:
             continue
         for key, field in kind.model_fields.items():
             value = getattr(getattr(settings, name), key, None)

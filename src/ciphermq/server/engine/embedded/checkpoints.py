@@ -41,7 +41,7 @@ _START_FACTOR: Final = 16
 """If a start has replayed this many times the usual number of records, the broker makes a
 checkpoint before it serves clients. That adds a twentieth to the start's time.
 """
-_GATHERED: Final = 32
+_MAX_SPARSE_PAGES: Final = 32
 """Maximum pages that each checkpoint moves out of nearly empty files. Moving them takes a few
 milliseconds.
 """
@@ -207,7 +207,7 @@ class Checkpointer:
         state, lsn, before = self._broker.state, self._last_lsn(), self._journal.last_group
         if before is None or state.pager is None:
             return
-        state.pager.gather(_GATHERED)
+        state.pager.gather(_MAX_SPARSE_PAGES)
         collector = Collector(state, self._broker.topology, state.pager, lsn)
         state.observe(collector)
         try:

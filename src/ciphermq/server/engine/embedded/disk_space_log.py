@@ -42,9 +42,9 @@ class DiskSpaceLog:
         """Note that a batch was stored, or would fit, while the disk was `short` of space."""
         if self._timer is None:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(_STEADY, self._over)
+            self._timer = loop.call_later(_STEADY, self._log_recovery)
 
-    def _over(self) -> None:
+    def _log_recovery(self) -> None:
         self._timer = None
         self.short = False
         _log.warning(

@@ -400,10 +400,10 @@ class EmbeddedEngine:
                 self._payloads.keep(seq, sealed)
         stored = store.waiters.wait(self._loop, lsn, seq=seq, result=Published(duplicate, queues))
         if self._on_published and not duplicate:
-            stored.add_done_callback(partial(self._tell_published, header))
+            stored.add_done_callback(partial(self._emit_published, header))
         return stored
 
-    def _tell_published(self, header: Header, stored: asyncio.Future[Published]) -> None:
+    def _emit_published(self, header: Header, stored: asyncio.Future[Published]) -> None:
         if not stored.cancelled() and stored.exception() is None:
             for callback in self._on_published:
                 callback("published", header.batch_id, header.count, self.clock.time_of_day())

@@ -64,7 +64,7 @@ its pages is needed any more.
 """
 
 
-_CARRIED: Final = frozenset({RecordKind.COPY, RecordKind.DEDUP})
+_COMPACTION_KINDS: Final = frozenset({RecordKind.COPY, RecordKind.DEDUP})
 """The records that compaction writes."""
 _PROBE_EVERY: Final = 1.0
 """Seconds between two checks of the disk's free space, which other programs can change even when
@@ -295,7 +295,7 @@ class JournalStore:
         deferred = kind == RecordKind.ACK and self._acks_wait
         try:
             lsn = self.journal.append(
-                kind, meta, payload, essential=kind in _CARRIED, deferred=deferred
+                kind, meta, payload, essential=kind in _COMPACTION_KINDS, deferred=deferred
             )
         except (JournalError, UsageError) as error:
             raise self.unavailable() from error

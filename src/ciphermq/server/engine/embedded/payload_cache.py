@@ -25,7 +25,7 @@ _GAP: Final = 64 * limits.KIB
 """Two payloads are read in one call if the gap between them is at most this large. The gap is
 usually a group's index.
 """
-_TOGETHER: Final = 256 * limits.KIB
+_MAX_JOINT_READ: Final = 256 * limits.KIB
 _OVERHEAD: Final = 200
 """Memory in bytes that a cached payload takes in addition to its own size."""
 
@@ -225,4 +225,4 @@ def _is_near(run: list[Location], location: Location) -> bool:
     last = run[-1]
     gap = location.offset - last.offset - last.length
     size = location.offset + location.length - run[0].offset
-    return location.segment == last.segment and 0 <= gap <= _GAP and size <= _TOGETHER
+    return location.segment == last.segment and 0 <= gap <= _GAP and size <= _MAX_JOINT_READ
