@@ -19,6 +19,18 @@ from types import ModuleType
 import pytest
 
 INTENDED: dict[str, list[str]] = {
+    "`remember` counts from when a message was handled, so a new entry is never forgotten": [
+        "test_a_message_that_is_forgotten_while_a_second_worker_has_it_has_one_effect[*]",
+        "test_a_late_ack_does_not_make_the_rest_of_a_forgotten_batch_new",
+        "test_new_batches_are_taken_after_all_clocks_were_ahead*",
+        "test_old_messages_are_forgotten_and_then_refused*",
+        "test_a_receiver_commits_the_time_of_forgetting_before_it_deletes*",
+        "test_a_prune_deletes_no_entry_that_a_waiting_worker_needs[*]",
+        "test_refusals_of_the_receiver_and_of_its_inbox",
+        "test_a_running_replica_without_remember_refuses_what_another_has_pruned[*]",
+        "test_a_replica_of_b4_refuses_what_was_pruned[*]",
+        "test_pruning_waits_for_an_old_snapshot_and_outlasts_a_failure[*]",
+    ],
     "a `TlsReq` that closes before its answer has come ends its session at the router": [
         "test_a_req_that_closes_frees_its_session",
     ],
