@@ -94,7 +94,7 @@ class SharedTable:
             self._looked_at = now
             for number, path in self._others.items():
                 reader = self._readers.get(number)
-                if reader is None or not _is_written(reader):
+                if reader is None or not _has_writer(reader):
                     self._open(number, path)
         return self._readers
 
@@ -108,7 +108,7 @@ class SharedTable:
             reader = read_table(path, patience=0.0)
         except (FileNotFoundError, TableError):
             return
-        if _is_written(reader):
+        if _has_writer(reader):
             self._readers[number] = reader
         else:
             reader.close()
@@ -120,7 +120,7 @@ class SharedTable:
         self._readers.clear()
 
 
-def _is_written(table: TableReader) -> bool:
+def _has_writer(table: TableReader) -> bool:
     try:
         return table.has_writer
     # The table has just been replaced, and its file deleted.

@@ -28,7 +28,7 @@ from ciphermq.proxy.migration.definitions import Definitions, Json, is_movable, 
 from ciphermq.proxy.migration.message import MovedMessage
 from ciphermq.proxy.migration.scratch import NO_QUEUE, scratch
 
-_LEAST = 3
+_CONNECTIONS_PER_QUEUE = 3
 """Connections needed to move one queue: to consume, to publish or free capacity, and to count."""
 _LATE = 8.0
 _LOOK_AGAIN = 0.5
@@ -127,9 +127,13 @@ async def _compare_connections(
     both = expiring.count("quorum") + (expiring.count("quorum") < len(expiring))
     here = await source.api.limit(vhost)
     for broker, limit, least in (
-        (source, here, _LEAST + guards + both),
-        (target, await target.api.limit(vhost), _LEAST + both),
-        (target, here, _LEAST + both),  # the source's limit will be copied to the target
+        (source, here, _CONNECTIONS_PER_QUEUE + guards + both),
+        (target, await target.api.limit(vhost), _CONNECTIONS_PER_QUEUE + both),
+        (
+            target,
+            here,
+            _CONNECTIONS_PER_QUEUE + both,
+        ),  # the source's limit will be copied to the target
     ):
         if limit is not None and limit < least:
             text = (
@@ -140,7 +144,7 @@ async def _compare_connections(
                 found.problems.append(text)
 
 
-_USUAL: Final = 16 * limits.MIB
+_DEFAULT_MAX_MESSAGE: Final = 16 * limits.MIB
 """The default maximum message size of RabbitMQ 4. Versions 3.8 to 3.13 accept 128 MiB."""
 
 
@@ -172,7 +176,7 @@ async def try_out(
         link = await target.link(name)
         try:
             if large:
-                found.largest = await takes(link, _USUAL + 1)
+                found.largest = await takes(link, _DEFAULT_MAX_MESSAGE + 1)
         finally:
             await link.close()
         for alike in compatibility.shapes(missing.exchanges.values(), _exchange_shape).values():

@@ -21,10 +21,10 @@ from ciphermq.errors import CipherMQError, MoveError
 from ciphermq.proxy.migration.amqp_client import AmqpClient
 from ciphermq.proxy.migration.broker import MoveEnd
 
-_TIMES: Final = 5
+_RENEWALS_PER_EXPIRY: Final = 5
 """How many times a queue is declared within its expiry time."""
-_SELDOM: Final = 60.0
-_OFTEN: Final = 0.05
+_MAX_INTERVAL: Final = 60.0
+_MIN_INTERVAL: Final = 0.05
 _NOT_FOUND: Final = 404
 
 
@@ -56,7 +56,9 @@ class QueueRenewal:
         if not new:
             return
         for name, seconds in new.items():
-            self._queues[name] = _Renewed(min(max(seconds / _TIMES, _OFTEN), _SELDOM))
+            self._queues[name] = _Renewed(
+                min(max(seconds / _RENEWALS_PER_EXPIRY, _MIN_INTERVAL), _MAX_INTERVAL)
+            )
             self.gone.discard(name)
         await self._renew()
         if self._task is None:
@@ -81,8 +83,10 @@ class QueueRenewal:
     async def _renew_periodically(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            due = min((each.due for each in self._queues.values()), default=loop.time() + _SELDOM)
-            await asyncio.sleep(max(due - loop.time(), _OFTEN / 2))
+            due = min(
+                (each.due for each in self._queues.values()), default=loop.time() + _MAX_INTERVAL
+            )
+            await asyncio.sleep(max(due - loop.time(), _MIN_INTERVAL / 2))
             # If the broker doesn't answer, other code ends the move. The broker's queues can expire
             # only while it is running, so just keep trying.
             with contextlib.suppress(CipherMQError):

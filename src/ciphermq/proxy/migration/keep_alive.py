@@ -52,7 +52,7 @@ class KeepAliveConsumers:
 
     def __init__(self) -> None:
         self._consumers: dict[str, _Consumer] = {}
-        self._lasting: dict[str, AmqpClient | IdleReceiver | None] = {}
+        self._quorum_consumers: dict[str, AmqpClient | IdleReceiver | None] = {}
         """The consumers of expiring quorum queues. The value is None while `release` has handed the
         queue over to the drain.
         """
@@ -66,13 +66,13 @@ class KeepAliveConsumers:
 
     def has_consumer(self, queue: str) -> bool:
         """Whether this queue has a keep-alive consumer now."""
-        return queue in self._consumers or self._lasting.get(queue) is not None
+        return queue in self._consumers or self._quorum_consumers.get(queue) is not None
 
     async def watch_expiring(self, broker: MoveEnd, vhost: str, queues: Iterable[str]) -> None:
         """Add a consumer without credit to each of these quorum queues."""
         for queue in queues:
-            if queue not in self._lasting:
-                self._lasting[queue] = await _idle(broker, vhost, queue)
+            if queue not in self._quorum_consumers:
+                self._quorum_consumers[queue] = await _idle(broker, vhost, queue)
 
     async def watch(self, broker: MoveEnd, vhost: str, queues: Iterable[str]) -> list[str]:
         """Add a keep-alive consumer to each queue. Return the queues that refuse one because they
@@ -110,8 +110,8 @@ class KeepAliveConsumers:
         consumer, the keep-alive consumer would be that one. The queue won't expire in the short
         time until `link` consumes from it.
         """
-        if (idle := self._lasting.get(queue)) is not None:
-            self._lasting[queue] = None
+        if (idle := self._quorum_consumers.get(queue)) is not None:
+            self._quorum_consumers[queue] = None
             await idle.close()
             await _until_consumers(link, queue, 0)
             return
@@ -132,8 +132,8 @@ class KeepAliveConsumers:
 
     async def resume(self, broker: MoveEnd, vhost: str, queue: str) -> None:
         """Restore the keep-alive consumer of an expiring queue that `release` has handed over."""
-        if queue in self._lasting and self._lasting[queue] is None:
-            self._lasting[queue] = await _idle(broker, vhost, queue)
+        if queue in self._quorum_consumers and self._quorum_consumers[queue] is None:
+            self._quorum_consumers[queue] = await _idle(broker, vhost, queue)
 
     async def wait_for_others(self, broker: MoveEnd, vhost: str) -> None:
         """Wait until each queue has another consumer or is empty, or until the timeout."""
@@ -154,9 +154,9 @@ class KeepAliveConsumers:
         """End all consumers; the broker deletes auto-delete queues without another consumer."""
         links: list[AmqpClient | IdleReceiver | None] = [
             *(each.link for each in self._consumers.values()),
-            *self._lasting.values(),
+            *self._quorum_consumers.values(),
         ]
-        self._consumers, self._lasting = {}, {}
+        self._consumers, self._quorum_consumers = {}, {}
         await asyncio.gather(*(each.close() for each in links if each is not None))
 
 

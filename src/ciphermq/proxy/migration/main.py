@@ -118,16 +118,16 @@ class _Command:
         logins = self._logins(known)
         if known is None:
             await self._begin_next(None, logins)
-        elif await self._has_left(known):
-            await self._take_up(known, logins, back=False)
+        elif await self._has_refused_messages(known):
+            await self._resume(known, logins, back=False)
         elif known.in_progress:
             undo = self._undoes(known)
             if undo and known.step == "remapped":  # all messages have moved: move them back
                 await self._begin_next(known, logins)
             else:
-                await self._take_up(known, logins, back=undo)
+                await self._resume(known, logins, back=undo)
         elif self._args.back and known.held and not known.back:
-            await self._take_up(known, logins, back=True)
+            await self._resume(known, logins, back=True)
         else:
             await self._begin_next(known, logins)
 
@@ -174,7 +174,7 @@ class _Command:
         known.held = False
         self._records.write(known)
 
-    async def _has_left(self, known: MoveRecord) -> bool:
+    async def _has_refused_messages(self, known: MoveRecord) -> bool:
         """Whether the vhost is already at its target, with refused messages still left behind."""
         home = known.home
         if not (known.left and known.finished and self._args.to == home.name):
@@ -275,7 +275,7 @@ class _Command:
                 mover = self._mover(record, source, target)
                 await self._move(mover, mover.proceed)
 
-    async def _take_up(
+    async def _resume(
         self, record: MoveRecord, logins: list[ManagementLogin], *, back: bool
     ) -> None:
         where = f"Move of vhost {record.vhost!r} from {record.source} to {record.target}"

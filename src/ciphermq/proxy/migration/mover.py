@@ -45,7 +45,7 @@ from ciphermq.proxy.migration.record import MoveRecord, MoveRecordStore, Step
 from ciphermq.proxy.migration.vhost_drain import drain_vhost, set_aside, take_back, take_left
 
 _POLL = 0.05
-_YOUNG = 2.0
+_NEW_QUORUM_QUEUE_WAIT = 2.0
 """Seconds to wait after creating a quorum queue. RabbitMQ records a new quorum queue only after
 half a second, and loses its messages if the node crashes before that.
 """
@@ -112,25 +112,25 @@ class Mover:
         Raises `MoveRefused` if the move failed with the vhost unchanged at the source, and
         `MoveStopped` if it failed with messages on both sides.
         """
-        return await self._guarded(self._to_the_end)
+        return await self._run_with_recovery(self._to_the_end)
 
     async def undo(self) -> int:
         """Move everything back that an unfinished move has moved."""
-        return await self._guarded(self._back)
+        return await self._run_with_recovery(self._back)
 
     async def undo_alone(self) -> int:
         """Undo the move without the target, which is gone, and abandon the messages that it
         holds."""
-        return await self._guarded(self._back_alone)
+        return await self._run_with_recovery(self._back_alone)
 
-    async def _guarded(self, work: Callable[[], Awaitable[int]]) -> int:
+    async def _run_with_recovery(self, work: Callable[[], Awaitable[int]]) -> int:
         try:
             return await work()
         except (CipherMQError, asyncio.CancelledError) as error:
             cancelled = isinstance(error, asyncio.CancelledError)
             why = "interrupted" if cancelled else str(error)
             if self.record.step != "prepared":
-                await asyncio.shield(self._keep_guarded())
+                await asyncio.shield(self._save_vanishing_queues())
                 raise MoveStopped(self._advice(why)) from error
             await asyncio.shield(self._unpause())
             await self._guards[self._source].wait_for_others(self._source, self.vhost)
@@ -145,14 +145,14 @@ class Mover:
                 await asyncio.shield(self._unpause())
             raise
         finally:
-            await self._end_guards()
+            await self._stop_keep_alives()
 
-    async def _end_guards(self) -> None:
+    async def _stop_keep_alives(self) -> None:
         for broker, guard in self._guards.items():
             await guard.close()
             await self._renewals[broker].close()
 
-    async def _keep_guarded(self) -> None:
+    async def _save_vanishing_queues(self) -> None:
         """Set aside the messages of queues that will be deleted once the move stops keeping them
         alive."""
         source, target = self._source, self._target
@@ -162,7 +162,7 @@ class Mover:
             target = self._source
         if not self._target_gone:
             try:
-                await self._set_guarded_aside(source, ASIDE)
+                await self._set_vanishing_aside(source, ASIDE)
             except CipherMQError:
                 self._expiry_at_risk = bool(self._expiring)
         if self._expiring and self.record.step != "remapped":
@@ -170,11 +170,11 @@ class Mover:
                 # An earlier attempt may have left messages in KEPT, which belong after those in the
                 # queue. Put them back first, so that all are set aside in order.
                 await take_back(self.vhost, target, target, self._progress, KEPT)
-                await self._set_guarded_aside(target, KEPT)
+                await self._set_vanishing_aside(target, KEPT)
             except CipherMQError:
                 self._expiry_at_risk = True
 
-    async def _set_guarded_aside(self, broker: MoveEnd, place: str) -> None:
+    async def _set_vanishing_aside(self, broker: MoveEnd, place: str) -> None:
         guard = self._guards[broker]
         names = [
             each["name"]
@@ -238,7 +238,7 @@ class Mover:
         if self.record.step == "returning":
             return await self._return()
         if self.record.step != "remapped":
-            moved = await self._across()
+            moved = await self._move_contents()
             self._interrupted = await _run_to_completion(self._remap())
         else:
             self._keep_file = await self._proxy.file_is_current()
@@ -292,7 +292,7 @@ class Mover:
         self._records.write(self.record)
         return moved
 
-    async def _across(self) -> int:
+    async def _move_contents(self) -> int:
         """Do all steps before the remap, and return how many messages were moved."""
         if self.record.step != "prepared":
             await self._hold()
@@ -456,7 +456,7 @@ class Mover:
             await self._grant_access(self._target)
         await self._keep_expiring()
         if young:
-            await asyncio.sleep(_YOUNG)
+            await asyncio.sleep(_NEW_QUORUM_QUEUE_WAIT)
 
     async def _grant_access(self, *brokers: MoveEnd) -> None:
         for broker in brokers:
@@ -499,7 +499,9 @@ class Mover:
         self._note(step)
 
     async def _clean_up(self) -> None:
-        await self._end_guards()  # do this first, because `_tidy` may revoke our user's permissions
+        await (
+            self._stop_keep_alives()
+        )  # do this first, because `_tidy` may revoke our user's permissions
         await self._tidy()
         self._records.write(self.record)
 

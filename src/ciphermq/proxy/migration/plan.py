@@ -28,7 +28,7 @@ _RATE = 20_000
 move, sharing four cores, are faster than this.
 """
 _FEW = 5
-_BRIEF = 1.0
+_MIN_EXPIRY = 1.0
 """The shortest expiry time, in seconds, for which a queue can be kept alive. With less, the queue
 might expire when this process or the network is slow.
 """
@@ -292,10 +292,12 @@ def _check_expiry(plan: MovePlan, listed: list[Json], options: MoveOptions) -> N
     """Add a note or problem for queues that expire too soon to be kept alive while clients are
     held."""
     times = {each["name"]: expires_after(each) for each in listed if is_movable(each)}
-    brief = [name for name, seconds in times.items() if seconds is not None and seconds < _BRIEF]
+    brief = [
+        name for name, seconds in times.items() if seconds is not None and seconds < _MIN_EXPIRY
+    ]
     if not brief:
         return
-    text = f"{_named(brief)}: expires after less than {_BRIEF:g} s without a consumer"
+    text = f"{_named(brief)}: expires after less than {_MIN_EXPIRY:g} s without a consumer"
     if options.leave_behind:
         plan.notes.append(f"{text}; its messages may be lost")
     else:

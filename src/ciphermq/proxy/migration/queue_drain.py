@@ -57,7 +57,7 @@ _SETTLE: Final = 0.02
 _LOOK_AGAIN: Final = 0.2
 _STUCK: Final = 1.0
 """Seconds without a confirm after which a target that reports being blocked counts as stuck."""
-_NOBODY: Final = b"ciphermq.move."
+_NO_QUEUE: Final = b"ciphermq.move."
 """A routing key that matches no queue."""
 _LARGE: Final = 1 << 20
 """Messages above this size are sent alone, because a broker may be configured to refuse them."""
@@ -129,10 +129,10 @@ class QueueDrain:
 
     async def prepare(self) -> None:
         """Set the prefetch count at the source, and enable publisher confirms at the target."""
-        await self._ask_for(limits.MOVE_PREFETCH)
+        await self._set_prefetch(limits.MOVE_PREFETCH)
         await self._target.call(spec.Confirm.Select(), spec.Confirm.SelectOk)
 
-    async def _ask_for(self, count: int) -> None:
+    async def _set_prefetch(self, count: int) -> None:
         if self._prefetch != count:
             self._prefetch = count
             await self._source.call(spec.Basic.Qos(prefetch_count=count), spec.Basic.QosOk)
@@ -165,7 +165,7 @@ class QueueDrain:
         await wait_until_unused(self._source, queue, self._max_wait)
         if queue.wrap != "on":
             await make_exchange(self._target, name)
-        await self._until_taken()
+        await self._until_target_accepts()
         async with self._capacity_for(progress.before + ready):
             if queue.guards and self._help is not None:
                 await self._help.release(name, self._source)
@@ -197,7 +197,7 @@ class QueueDrain:
         await self._cancel()
 
     async def _consume(self, queue: MovedQueue, prefetch: int) -> None:
-        await self._ask_for(prefetch)
+        await self._set_prefetch(prefetch)
         consume = methods.AmqpConsume(queue=queue.name, exclusive=queue.exclusive)
         consumer = await self._source.call(consume, spec.Basic.ConsumeOk)
         self._consumer = consumer.consumer_tag or ""
@@ -207,7 +207,7 @@ class QueueDrain:
         self._consumer = ""
         await self._source.call(cancel, spec.Basic.CancelOk)
 
-    async def _until_taken(self) -> None:
+    async def _until_target_accepts(self) -> None:
         """Wait until the target accepts messages, by publishing two probes that match no queue. One
         probe is not enough, because a blocked broker still accepts a connection's first message.
         """
@@ -216,7 +216,7 @@ class QueueDrain:
             self._published += 1
             self._unconfirmed.append((self._published, probe))
             self._moved.clear()
-            self._target.publish(b"", _NOBODY, probe, mandatory=False)
+            self._target.publish(b"", _NO_QUEUE, probe, mandatory=False)
             while self._unconfirmed:
                 if self._failure is not None:
                     raise self._failure
@@ -413,7 +413,7 @@ class QueueDrain:
             most = limits.MOVE_PREFETCH if self._capacity is None else self._capacity.window
             if self._unconfirmed and (large or len(self._unconfirmed) >= most):
                 return
-            if not self._may_sign(message):
+            if not self._may_use_user_id(message):
                 return
             if self._capacity is not None and not self._capacity.take(message.size):
                 return
@@ -421,7 +421,7 @@ class QueueDrain:
             self._alone = large
             self._publish(message)
 
-    def _may_sign(self, message: MovedMessage) -> bool:
+    def _may_use_user_id(self, message: MovedMessage) -> bool:
         """Return whether our user may publish a message with this user id at the target. If not,
         end the drain.
         """

@@ -117,13 +117,13 @@ class StatsdSender:
                     self._send_one(sock, line, address)
         except TimeoutError:
             self.lost += len(lines)
-            self._say("its name is not found in time", place)
+            self._log_change("its name is not found in time", place)
         except (OSError, UnicodeError) as error:
             # UnicodeError means that the name is not valid in DNS.
             self.lost += len(lines)
-            self._say(getattr(error, "strerror", None) or str(error), place)
+            self._log_change(getattr(error, "strerror", None) or str(error), place)
         else:
-            self._say("", place)
+            self._log_change("", place)
 
     async def _find(self) -> tuple[int, Any]:
         """Return the destination's address. The name is resolved periodically, because the address
@@ -151,7 +151,7 @@ class StatsdSender:
         except (BlockingIOError, ConnectionRefusedError):
             self.lost += 1
 
-    def _say(self, trouble: str, place: str) -> None:
+    def _log_change(self, trouble: str, place: str) -> None:
         """Log when sending begins to fail and when it works again, instead of every second."""
         if trouble and not self._trouble:
             _log.warning("statistics can't be sent", to=place, reason=trouble)

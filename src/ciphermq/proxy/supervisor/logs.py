@@ -175,13 +175,13 @@ class LogWriter:
         """Lines that were dropped because the queue was full."""
         self.failures = 0
         """Writes that failed, because of a full disk or a closed terminal."""
-        self._admitted = 0
+        self._drops_reported = 0
         self._thread = Thread(target=self._write_all, name="log", daemon=True)
         self._thread.start()
 
     def take(self, file: bytes, console: bytes) -> None:
         """Queue these lines; drop and count them when the queue is full."""
-        missing = self.dropped - self._admitted
+        missing = self.dropped - self._drops_reported
         note = b""
         if missing:
             words = f"WARN: {missing} log lines were dropped: the disk or terminal was too slow\n"
@@ -191,7 +191,7 @@ class LogWriter:
         except Full:
             self.dropped += max(file.count(b"\n"), console.count(b"\n"))
         else:
-            self._admitted += missing
+            self._drops_reported += missing
 
     def stop(self) -> None:
         """Write the remaining lines, within a time limit, and close the file."""

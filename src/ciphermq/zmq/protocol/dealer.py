@@ -388,7 +388,7 @@ class DealerMachine:
         if self._next is not None and not self._next.session.confirmed:
             self._check_handshake(self._next, now)
         for token in [token for token, until in self._retired.items() if now > until]:
-            self._let_go(self._live[token])
+            self._drop_retired(self._live[token])
         current = self._current
         if current is not None and current.session.established and not self._strict:
             current.session.tell_soon()
@@ -525,7 +525,7 @@ class DealerMachine:
             and now - session.heard > self._times.idle / 2
         )
 
-    def _let_go(self, endpoint: TlsEndpoint) -> None:
+    def _drop_retired(self, endpoint: TlsEndpoint) -> None:
         """Forget a session that was replaced long ago.
 
         The server should have closed it by now. Since it has not, it may have dropped the session

@@ -48,20 +48,20 @@ class CpuYield:
         """`step_back` is the function that yields the CPU to any thread that is waiting for it."""
         self._yield_processor = step_back
         self._clock = clock
-        self._leave_out = 0
-        self._next_time = 1
+        self._yields_to_skip = 0
+        self._next_skip = 1
 
     def after_send(self, frames: Sequence[Buffer]) -> None:
         """Yield the CPU if it is worthwhile. Call this after passing `frames` to ZeroMQ."""
         if len(frames[-1]) < ZMQ_YIELD_FROM:
             return
-        if self._leave_out:
-            self._leave_out -= 1
+        if self._yields_to_skip:
+            self._yields_to_skip -= 1
             return
         began = self._clock()
         self._yield_processor()
         if self._clock() - began < ZMQ_SLOW_YIELD:
-            self._next_time = 1
+            self._next_skip = 1
         else:
-            self._leave_out = self._next_time
-            self._next_time = min(2 * self._next_time, ZMQ_YIELDS_SKIPPED)
+            self._yields_to_skip = self._next_skip
+            self._next_skip = min(2 * self._next_skip, ZMQ_YIELDS_SKIPPED)
