@@ -34,14 +34,18 @@ _STEP: Final = 0.002
 _SLOWEST: Final = 0.1
 
 CLOSE_GRACE: Final = 1.0
-"""Seconds beyond its timeout that the program's end allows another thread to finish a close."""
+"""The extra seconds, beyond a close's own timeout, that the exit handler waits for another thread
+to finish that close.
+"""
 
 _LAST: Final = -1000
-"""A priority below those of multiprocessing's own finalisers."""
+"""The priority of our finaliser. It is lower than any of multiprocessing's own, so ours runs
+last.
+"""
 
 
 class OpenSocket(Protocol):
-    """What the end of the program needs of a socket."""
+    """The interface through which this module closes a socket."""
 
     socket: Any
     _end: End
@@ -60,14 +64,16 @@ class OpenSocket(Protocol):
 
 
 class _Closing:
-    """A socket that waits for its messages to be acknowledged, is closed, and then waits until
-    ZeroMQ has written its queue, all within its linger time. Any thread may take the next step."""
+    """The closing of one socket, in three steps that share its linger time: wait until its messages
+    are acknowledged, close it, and wait until ZeroMQ has written its queue. Any thread may take the
+    next step.
+    """
 
     def __init__(self, sock: OpenSocket) -> None:
         self.sock: OpenSocket | None = sock
-        """None once it is closed."""
+        """The socket, or None once it is closed."""
         self.due = time.monotonic()
-        """When the next step is worth taking."""
+        """The time at which to try the next step."""
         self.deadline = self.due + _linger(sock)
         self._delay = _STEP
         self._lock = threading.RLock()
@@ -87,9 +93,11 @@ class _Closing:
             return pending and time.monotonic() < self.deadline
 
     def close(self, *, only_zeromq: bool = False, watch: bool = True) -> None:
-        """Close the socket. With `watch`, the caller must then call `writes` until it is false.
+        """Close the socket. If `watch` is true, the caller must then call `writes` until that
+        returns False.
 
-        `only_zeromq`: the application still has the socket, whose calls now raise `ZMQError`.
+        With `only_zeromq`, only the underlying ZeroMQ socket is closed. The application keeps the
+        TLS socket, whose calls then raise `ZMQError`.
         """
         with self._lock:
             if (sock := self.sock) is None:
@@ -108,7 +116,8 @@ class _Closing:
             self.sock = None
 
     def watch(self, sock: OpenSocket) -> None:
-        """Prepare to learn when ZeroMQ has written the queue of the socket, which is closed next.
+        """Attach a monitor to a socket that is about to be closed, to learn when ZeroMQ has written
+        its queue.
 
         `Context.term` would wait for that too, but also for the application's own sockets.
         """
@@ -126,7 +135,9 @@ class _Closing:
             self._end_watch()
 
     def writes(self) -> bool:
-        """Return whether ZeroMQ still has the closed socket's queue, and time to write it."""
+        """Return whether ZeroMQ is still writing the closed socket's queue, and the deadline has
+        not passed.
+        """
         with self._lock:
             if self._monitor is None:
                 return False
@@ -151,13 +162,15 @@ class _Closing:
 
 
 class _Closer:
-    """The thread for collected sockets. `add` runs in finalisers, so it waits for no lock."""
+    """The thread that closes garbage-collected sockets. `add` runs in finalisers, so it must never
+    wait for a lock.
+    """
 
     def __init__(self) -> None:
         self.forget()
 
     def forget(self) -> None:
-        """Begin anew: a forked child has neither its parent's thread nor its sockets."""
+        """Reset the state. A forked child has neither its parent's thread nor its sockets."""
         self.closings: set[_Closing] = set()
         self.ends_with_child = False
         self._running = threading.Lock()
@@ -168,7 +181,7 @@ class _Closer:
         self._woken.put(None)
         if self._running.acquire(blocking=False):
             try:
-                # A daemon, because `_close_all` finishes its work.
+                # The thread can be a daemon, because `_close_all` finishes its work at exit.
                 threading.Thread(target=self._run, name="ciphermq zmq closer", daemon=True).start()
             except RuntimeError:
                 self._running.release()
@@ -206,10 +219,11 @@ os.register_at_fork(after_in_child=_closer.forget)
 
 
 def close_at_exit(sock: OpenSocket, *parts: object) -> None:
-    """Have `sock` send its messages when its context is destroyed or the program ends, if it is
-    still open.
+    """Register `sock`, so that it sends its messages if it is still open when its context is
+    destroyed or the program ends.
 
-    `parts` close themselves when they are garbage, so they are kept until `sock` is collected.
+    `parts` are objects that the socket needs for that. They would close themselves when collected,
+    so they are kept alive until `sock` is collected.
     """
     _sockets[sock] = parts
     sock.socket.on_close = partial(_on_destroy, weakref.ref(sock))
@@ -217,14 +231,18 @@ def close_at_exit(sock: OpenSocket, *parts: object) -> None:
         import multiprocessing.util
 
         _closer.ends_with_child = True
-        # Only a spawned child runs the `atexit` handlers: the others end by `os._exit`.
+        # A spawned child runs the `atexit` handlers. Other children end with `os._exit`, and need a
+        # finaliser instead.
         if multiprocessing.get_start_method(allow_none=True) != "spawn":
             multiprocessing.util.Finalize(None, _on_child_exit, exitpriority=_LAST)
 
 
 def before_close(sock: OpenSocket) -> None:
-    """The socket is about to close itself. A child of multiprocessing ends too quickly for ZeroMQ
-    to write the queue, so its end waits for that."""
+    """Prepare for the socket's own `close`.
+
+    A child of multiprocessing would exit before ZeroMQ has written the socket's queue. So make the
+    child's exit wait for that.
+    """
     if sock.socket.on_close is not None and _is_child() and _linger(sock):
         closing = _Closing(sock)
         closing.watch(sock)
@@ -243,7 +261,8 @@ def close_abandoned(sock: OpenSocket) -> None:
         sock.socket.on_close = partial(_finish, [closing])
         _closer.add(closing)
     else:
-        # This may be a daemon thread, such as the socket's own, so `_close_all` must wait too.
+        # The program is ending. This may be a daemon thread, such as the socket's own, which the
+        # exit doesn't wait for. So register the closing, and `_close_all` will wait for it.
         _closer.closings.add(closing)
         _finish([closing])
         _closer.closings.discard(closing)
@@ -260,7 +279,9 @@ def warn_of_unacknowledged(messages: int, reason: str) -> None:
 
 
 def _on_destroy(of: weakref.ref[OpenSocket]) -> None:
-    """The ZeroMQ socket is closed from outside, as `Context.destroy` does."""
+    """Send a socket's remaining messages when its ZeroMQ socket is closed from outside, as
+    `Context.destroy` does.
+    """
     sock = of()
     if sock is not None and sock._is_open():
         closing = _Closing(sock)
@@ -277,7 +298,8 @@ def _is_child() -> bool:
 
 def _on_child_exit() -> None:
     if threading.main_thread().is_alive():
-        # Some versions of Python wait for the child's threads only after its finalisers.
+        # Some versions of Python run a child's finalisers before they wait for its threads. Those
+        # threads may still use sockets, so close the sockets after them.
         threading.Thread(target=_close_after_threads, name="ciphermq zmq", daemon=False).start()
     else:
         _close_all()
@@ -294,8 +316,12 @@ def _close_after_threads() -> None:
 
 
 class _AfterExitHandlers:
-    """Closes the sockets after every `atexit` handler, any of which may still send: logging's does.
-    CPython releases the handlers' arguments once all have run, before it finalises anything."""
+    """Closes the sockets after all `atexit` handlers have run, because any of them may still send,
+    as logging's handler does.
+
+    An instance is registered as a handler's argument. CPython releases those arguments once all
+    handlers have run, and before it finalises anything else.
+    """
 
     def __del__(self) -> None:
         _close_all()
@@ -306,11 +332,11 @@ atexit.register(id, _AfterExitHandlers())
 
 def _close_all() -> None:
     sockets = [sock for ref in _sockets.keyrefs() if (sock := ref()) is not None]
-    # A socket that another thread is closing may need one of the open sockets as its peer.
+    # Wait for closes in other threads first, because their peer may be one of the open sockets.
     for sock in sockets:
         sock._wait_for_close()
     closings = {_closing_of(sock) for sock in sockets if sock._is_open()}
-    # Read last, so that it has every socket that the thread has closed meanwhile.
+    # Read `_closer.closings` last, so that it includes every socket that was collected meanwhile.
     _finish(list(closings | _closer.closings))
     for sock in sockets:  # other threads may have begun to close some meanwhile
         sock._wait_for_close()
@@ -319,13 +345,15 @@ def _close_all() -> None:
 
 
 def _closing_of(sock: OpenSocket) -> _Closing:
-    """The socket's only closing: a thread may collect it while another ends the program."""
+    """Return the socket's `_Closing`, creating it if necessary. There must be only one, because one
+    thread may collect the socket while another ends the program.
+    """
     closing: _Closing = vars(sock).setdefault("_closing", _Closing(sock))
     return closing
 
 
 def _finish(closings: Sequence[_Closing]) -> None:
-    # All sockets work until the last is done: one may be another's peer.
+    # Keep all sockets working until the last one is done, because one may be another's peer.
     while any([closing.sends() for closing in closings]):  # noqa: C419
         _pause(closings)
     for closing in closings:
@@ -340,7 +368,9 @@ def _pause(closings: Sequence[_Closing]) -> None:
 
 
 def _linger(sock: OpenSocket) -> float:
-    """The socket's LINGER in seconds. An endless one must not keep the program from ending."""
+    """Return the socket's LINGER in seconds. An infinite LINGER is replaced by the default, so that
+    the program can end.
+    """
     try:
         milliseconds: int = sock.socket.linger
     except zmq.ZMQError:

@@ -49,8 +49,9 @@ _T = TypeVar("_T")
 
 
 def take_first(inbox: deque[_T], found: list[_T]) -> bool:
-    """Move a message from `inbox` to `found`; returns whether there was one. Other threads may take
-    messages at the same time, without the lock."""
+    """Move one message from `inbox` to `found`, and return whether there was one. Other threads may
+    take messages at the same time, without the lock.
+    """
     if inbox:
         with contextlib.suppress(IndexError):
             found.append(inbox.popleft())
@@ -66,9 +67,11 @@ class BlockingSocket(BackgroundSocket):
     ) -> None:
         self._answers = False
         self._waiting: set[int] = set()
-        """Threads that wait in a call."""
+        """The ids of the threads that are waiting inside a call."""
         self._closed_by_signal = False
-        """Set by a signal handler: the interrupted thread then closes the socket."""
+        """Whether a signal handler has called `close`. The interrupted call then closes the
+        socket.
+        """
         self._released = False
         self._left_at_close: tuple[int, str] | None = None
         """The number of unacknowledged messages and the reason, until they are logged."""
@@ -140,24 +143,29 @@ class BlockingSocket(BackgroundSocket):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Close the socket. If an error ended a client's session and no call has raised it, it is
-        raised here, unless the block has raised another: the last messages may be lost. To avoid
-        that, call `close` first. It is no error that a server is slow or unavailable, or that it
-        ended the session in order and had taken all messages."""
+        """Close the socket, and raise any error that ended a client's session and that no call has
+        raised yet, because the last messages may be lost.
+
+        Nothing is raised if the block has raised its own exception. To avoid the error, call
+        `close` first. A slow or unavailable server causes no error, and neither does one that took
+        all messages and then ended the session gracefully.
+        """
         self.close()
         if error is None:
             self._raise_at_end()
 
     def _send_at_exit(self) -> tuple[bool, bool]:
-        if threading.get_ident() in self._waiting:  # a signal handler, whose thread has the lock
+        # Called from a signal handler, whose own thread holds the lock.
+        if threading.get_ident() in self._waiting:
             return False, False
         return super()._send_at_exit()
 
     # --- for each kind of socket --------------------------------------------------------------
 
     def _raise_at_end(self) -> None:
-        """Raise the error that ended the session, if no call has. A router reports errors to
-        `on_end`."""
+        """Raise the error that ended the session, if no call has raised it. A router does nothing
+        here, because it reports errors to `on_end`.
+        """
 
     # --- with the lock held -------------------------------------------------------------------
 
@@ -174,7 +182,8 @@ class BlockingSocket(BackgroundSocket):
     def _begin_close(self, timeout: float) -> None:
         if self._close_deadline is None:
             self._close_deadline = time.monotonic() + timeout
-        self._closed.set()  # a thread that waits with the lock sees this, and leaves
+        # A thread that is waiting with the lock sees this, and releases the lock.
+        self._closed.set()
 
     def _finish_close(self) -> None:
         """End the background thread, and log what `_close_now` has left unacknowledged."""
@@ -186,11 +195,13 @@ class BlockingSocket(BackgroundSocket):
             self._close_finished.set()
 
     def _close_now(self) -> None:
-        """Wait for the peer and release the socket, unless another call has done so. An exception
-        such as that of Ctrl-C ends only the wait."""
+        """Wait for the peer's acknowledgements and release the socket, unless another call has done
+        so. An exception such as `KeyboardInterrupt` ends the wait, but the socket is still
+        released.
+        """
         if self._released:
             return
-        if self.socket.closed:  # with its context
+        if self.socket.closed:  # it was closed together with its context
             self._released = True
             self._left_at_close = self._end.unacknowledged()
             return
@@ -225,7 +236,9 @@ class BlockingSocket(BackgroundSocket):
                 pause = min(pause, _RETRY)
             if end.awaits_peer():
                 self._socket_lock.wait(max(1, int(pause * 1000)))
-            if not self._may_read():  # the acknowledgements come after messages that nobody reads
+            # The inbox is full, but the acknowledgements come after unread messages, so keep
+            # reading.
+            if not self._may_read():
                 end.take_one()
             self._look(time.monotonic())
 
@@ -240,8 +253,9 @@ class BlockingSocket(BackgroundSocket):
                 self._send_soon()
 
     def _tail(self) -> None:
-        """Send the first message since the last write at once, or leave it to be coalesced with
-        later ones."""
+        """Handle the first message since the last write. Send it at once if it is probably an
+        answer or follows a pause. Otherwise let it wait to share a TLS write with later messages.
+        """
         self._check_open()
         answers, self._answers = self._answers, False
         if answers or time.monotonic() - self._pushed > zmq_limits.ZMQ_TAIL_DELAY:
@@ -280,17 +294,18 @@ class BlockingSocket(BackgroundSocket):
                     self._finish_close()
 
     def _step(self, deadline: float | None) -> bool:
-        """Check the timeouts, then wait a little for messages. The caller has checked that it must
-        wait, and has sent what it can. Returns False at the deadline: everything that came in time
-        has been read, and the caller checks once more.
+        """Check the timeouts, and then wait briefly for messages.
 
-        A thread that wants to send gets the lock at once; one that waits for messages gets it after
-        this thread's wait.
+        The caller has already sent what it can. Return False at the deadline. All messages that
+        arrived in time have then been read, and the caller checks its condition once more.
+
+        Another thread that wants to send gets the lock at once. A thread that wants to receive gets
+        it after this wait.
         """
-        if self._thread is None:  # it keeps sessions alive between calls
+        if self._thread is None:  # the background thread keeps sessions alive between calls
             self._start_thread()
         now = time.monotonic()
-        # The caller may be waiting for a message that has just been read.
+        # If the check has read messages, return at once: the caller may be waiting for one of them.
         if now - self._ticked >= zmq_limits.ZMQ_TICK and self._look(now):
             self._answers = True
             return True
@@ -306,7 +321,7 @@ class BlockingSocket(BackgroundSocket):
             self._end.take_one()
         if (lock.asked or lock.line) and not closing:
             lock.yield_lock(None if deadline is None else deadline - time.monotonic())
-        # The next message is probably an answer, so it should not wait.
+        # The application's next message is probably an answer, so send it without delay.
         self._answers = True
         return True
 
@@ -382,8 +397,8 @@ class TlsDealer(DealerSessions, BlockingSocket):
                 its last answer.
         """
         machine, lock = self._machine, self._lock
-        # This runs for every message, so it calls no method of ours, and passes no keyword: that
-        # would take as long as the lock itself.
+        # This runs for every message. So it takes the lock directly and passes no keyword argument:
+        # either a method call or a keyword would cost as much as the lock itself.
         if not lock.acquire(False):
             self._socket_lock.enter()
         try:
@@ -506,7 +521,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
         try:
             self._machine.raise_error()
         except CipherMQError:
-            # Queued messages go into the next session, though this call raises.
+            # Although this call raises, the queued messages must still be sent in the next session.
             if not self._closed.is_set() and self._end.pending():
                 self._send_soon()
             raise
@@ -534,7 +549,8 @@ class TlsReq(TlsDealer):
     _KIND = PacketKind.REQUEST
 
     def _is_idle(self) -> bool:
-        # No session is needed between requests. The next request reports it if none can begin.
+        # A REQ needs no session between requests. If no new session can begin, the next request
+        # reports that.
         return not self._end.pending()
 
 
@@ -580,7 +596,9 @@ class TlsRouter(RouterSessions, BlockingSocket):
         """The number of messages that a close has dropped from `_inbox`, until they are logged."""
         super().__init__(zmq.ROUTER, context, self._io)
         self._inbox: deque[tuple[Peer, Parts]] = deque()
-        """Messages for the application. Later ones wait in the machine's inbox."""
+        """The messages that the application takes next. Later ones wait in the state machine's
+        inbox.
+        """
         self._found: list[tuple[Peer, Parts]] = []
 
     @property
@@ -640,7 +658,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
                 waits for no answer.
         """
         lock = self._lock
-        if not lock.acquire(False):  # as in `TlsDealer`
+        if not lock.acquire(False):  # take the lock directly for speed, as in `TlsDealer`
             self._socket_lock.enter()
         try:
             if peer.full:
@@ -652,7 +670,8 @@ class TlsRouter(RouterSessions, BlockingSocket):
                 raise
             if size >= zmq_limits.ZMQ_COALESCE:
                 self._push_on()
-            elif self._answers and self._inbox:  # more answers will follow
+            # More requests are waiting, so let their answers share a TLS write.
+            elif self._answers and self._inbox:
                 if not self._send_due.is_set():
                     self._send_soon()
             elif size or self._answers:
@@ -731,9 +750,10 @@ class TlsRouter(RouterSessions, BlockingSocket):
     def _wait_for_message(self, timeout: float | None) -> tuple[Peer, Parts]:
         with self._socket_lock:
             self._check_open()
-            # The application has taken all messages from its inbox. Acknowledge those in the
-            # machine's inbox too: otherwise a client's window could stay closed until no other
-            # client sends. So up to two windows of a client may be stored here.
+            # The application has taken all messages from this inbox. Acknowledge those in the state
+            # machine's inbox too. Otherwise a client's window could stay closed for as long as
+            # other clients keep sending. As a result, up to two windows of a client's messages may
+            # be stored here.
             if not self._inbox:
                 self._machine.take()
             self._wait(self._has_message, timeout, lambda: "nothing came from any client in time")
