@@ -216,8 +216,9 @@ answers_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUS
 
 PyDoc_STRVAR(progress_doc,
 "progress() -> (done, moved, reads, bytes, written, start_ok)\n\n"
-"How many steps are done; when the last one was, or the beginning, as `time.monotonic` gives it;\n"
-"what was read and written; and the whole frame of the StartOk, None if there was none.");
+"`done` counts the finished steps. `moved` is the `time.monotonic` of the last step, or of this\n"
+"object's creation. `reads`, `bytes` and `written` count the traffic. `start_ok` is the whole\n"
+"StartOk frame, or None if none has arrived.");
 
 static PyObject *
 answers_progress(PyObject *object, PyObject *Py_UNUSED(nothing))

@@ -153,8 +153,8 @@ relay_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED
 
 PyDoc_STRVAR(counts_doc,
 "counts() -> (bytes, frames, reads, closing)\n\n"
-"What it has read; `frames` without those that it has left to `otherwise`. `closing` is the method\n"
-"number of the last Close or CloseOk that it has forwarded, 0 without one.");
+"Returns how much the relay has read. `frames` excludes the frames left to `otherwise`.\n"
+"`closing` is the method number of the last Close or CloseOk forwarded, or 0 if there was none.");
 
 static PyObject *
 relay_counts(PyObject *object, PyObject *Py_UNUSED(nothing))
