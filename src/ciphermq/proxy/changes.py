@@ -694,5 +694,5 @@ class ReplaceAll(OneChange, frozen=True):
 if TYPE_CHECKING:
     Change = OneChange
 else:
-    # Msgspec tells the classes of this union apart by their tags.
+    # msgspec tells the classes of this union apart by their tags.
     Change = reduce(or_, OneChange.__subclasses__())

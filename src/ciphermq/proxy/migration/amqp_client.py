@@ -393,7 +393,7 @@ class AmqpClient(asyncio.Protocol):
         (tag,) = _TAG.unpack_from(method, at)
         redelivered = bool(method[at + 8] & 1)
         self.on_message(MovedMessage(tag, exchange, routing_key, header, frames, redelivered))
-        # Pamqp refuses a routing key that isn't UTF-8, so build the GetOk without the key.
+        # pamqp refuses a routing key that isn't UTF-8, so build the GetOk without the key.
         if name == _GOT:
             left = int.from_bytes(method[end : end + 4], "big")
             self._method(spec.Basic.GetOk(tag, redelivered, message_count=left))

@@ -402,9 +402,8 @@ class DealerIO(_SocketIO):
     def _push_more(self) -> None:
         stuck, machine = self._stuck, self.machine
         for frames in machine.outgoing(time.monotonic()):
-            if (
-                machine.moves != self._moves
-            ):  # the last session has failed, so fail over or reconnect
+            if machine.moves != self._moves:
+                # The last session has failed, so fail over or reconnect.
                 self._moves = machine.moves
                 if self._servers.rotate(afresh=machine.bare):
                     stuck.clear()
