@@ -16,6 +16,7 @@ from django.db import transaction
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import create_engine, event, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 from ciphermq import Service
@@ -23,6 +24,7 @@ from ciphermq.client import sqlite_wal
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.service.sqlite import handler_queue
+from ciphermq.testing import InlineBroker
 from support.databases import django_connection
 from support.waiting import until
 
@@ -242,6 +244,21 @@ def test_a_send_in_a_views_first_savepoint_follows_the_view(kind, end, file, eng
         assert (service.state(sent).status == "waiting") == is_kept
         assert len(run(file, "SELECT * FROM copies")) == is_kept
         extension.engine.dispose()
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_a_plain_sessionmaker_may_make_asynchronous_sessions(is_late, file):
+    engine = create_async_engine(f"sqlite+aiosqlite:///{file}")
+    sessions = sessionmaker(None if is_late else engine, class_=AsyncSession)
+    service = Service("billing", database=sessions)
+    sessions.configure(bind=engine)
+    try:
+        with InlineBroker() as inline:
+            async with service.transaction() as db:
+                await service.send_async(db, "welcome", to="billing")
+            assert [each.text for each in inline.sent(service)] == ["welcome"]
+    finally:
+        await engine.dispose()
 
 
 # --- backlogs ---

@@ -46,8 +46,8 @@ def install(where: Any) -> None:
         prepare_engine(where)
         return
     factory = getattr(scoped, "session_factory", scoped)
-    if not isinstance(factory, import_module("sqlalchemy.orm").sessionmaker):
-        return  # asynchronous sessions, or a function that makes sessions
+    if not _makes_blocking_sessions(factory):
+        return
     if (bind := factory.kw.get("bind")) is not None:
         prepare_engine(bind.engine)
         if bind.dialect.name != "sqlite":
@@ -56,6 +56,12 @@ def install(where: Any) -> None:
         if where not in _watched:
             _watched.add(where)
             import_module("sqlalchemy.event").listen(factory, "after_begin", _finder(ref(where)))
+
+
+def _makes_blocking_sessions(factory: Any) -> bool:
+    """Return whether this is a `sessionmaker` of blocking sessions. Only that takes listeners."""
+    orm = import_module("sqlalchemy.orm")
+    return isinstance(factory, orm.sessionmaker) and issubclass(factory.class_, orm.Session)
 
 
 def _finder(weak_where: ref[Any]) -> Callable[[object, object, Any], None]:
@@ -113,8 +119,8 @@ def _warn_of_plain_begin() -> None:
     # IMMEDIATE is not added for the application: each session that only reads would take the write
     # lock, and two sessions in one thread would wait for each other.
     _log.warning(
-        'the engine sends a plain BEGIN. A transaction that reads and then writes fails with "'
-        'database is locked" if the service has written in between',
+        "the engine sends a plain BEGIN. A transaction that reads and then writes fails with "
+        '"database is locked" if the service has written in between',
         remedy="remove the listener that sends BEGIN and the one that sets `isolation_level`, "
         "since savepoints now work without them; or send BEGIN IMMEDIATE",
     )
