@@ -19,12 +19,14 @@ from typing import Any, Final
 SDK: Final = "sentry_sdk"
 
 _QUOTING_LIBRARIES: Final = (
+    "aiohttp",
     "asyncpg",
     "django.db",
     "httpcore",
     "httpx",
     "psycopg",
     "pydantic",
+    "requests.",
     "sqlalchemy",
     "urllib3",
 )
@@ -36,9 +38,18 @@ _QUOTING_CATEGORIES: Final = ("graphql", "httplib", "query", "redis", "subproces
 _HARMLESS_DATA: Final = ("http.method", "http.request.method", "http.response.status_code")
 
 _FIRST_WORD: Final = re.compile(r"\s*([A-Za-z]*)")
-_START_OF_VALUES: Final = re.compile(r"""\n|: ["']""")
-"""Matches where quoted values begin in a library's exception text: after the first line, or after a
-colon."""
+_START_OF_VALUES: Final = re.compile(
+    r"""
+      \n                                # a statement's parameters, or PostgreSQL's DETAIL
+    | :\ ["']                           # invalid input syntax for type integer: "..."
+    | \ \$\d+:                          # invalid input for query argument $1: ...
+    | (?<=value)\ " | (?<=near)\ "      # value "..." is out of range; syntax error at or near "..."
+    | (?:\ for|\ with|,)\ url\b         # 404 Not Found for url ...
+    | (?<=URL)\ '                       # Invalid URL '...'
+    """,
+    re.VERBOSE,
+)
+"""Finds the place in a library's exception text at which it begins to quote values."""
 
 
 def begin_call() -> None:
@@ -91,8 +102,9 @@ def _without_payloads(event: dict[str, Any], _hint: object) -> dict[str, Any]:
             exception["value"] = ""
         elif module.startswith(_QUOTING_LIBRARIES):
             exception["value"] = _START_OF_VALUES.split(exception.get("value") or "")[0]
-    # Outside a web request, SDK 3 names the transaction after the last statement, URL or command.
-    if len(str(event.get("transaction")).split()) > 1:
+    # Outside a web request, SDK 3 gives an error the last statement, URL or command as the name of
+    # its transaction. A trace keeps its name, which the application has chosen.
+    if event.get("type") != "transaction" and len(str(event.get("transaction")).split()) > 1:
         del event["transaction"]
     if isinstance(breadcrumbs := event.get("breadcrumbs"), dict):
         breadcrumbs["values"] = [_without_values(each) for each in breadcrumbs.get("values", ())]
