@@ -370,7 +370,8 @@ def test_use_makes_a_fixtures_atomic_block_the_tests_transaction(tmp_path):
     with closing(django_connection("postgresql://", **options)) as db, InlineBroker() as inline:
         service = Service("app", database=db)
         with transaction.atomic(db.alias):
-            service.send(db, "uncommitted", to="app")
+            with transaction.atomic(db.alias):
+                service.send(db, "uncommitted", to="app")
             assert inline.sent(service) == []
         with transaction.atomic(db.alias):
             inline.use(service, database=db)

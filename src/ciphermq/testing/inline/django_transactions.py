@@ -48,12 +48,7 @@ def _is_tests(block: Any) -> bool:
 def watch_own_block(db: Any) -> Callable[[], bool]:
     """Return a function that says whether the application's present transaction is still open."""
     blocks = db.atomic_blocks
-    own = [each for each in blocks if not _is_tests(each)]
-    # Without a TestCase, a fixture may wrap each test in a plain block, which looks like one of the
-    # application's. So the outermost block counts as a fixture's if the send has a further one.
-    if len(own) == len(blocks) > 1:
-        del own[0]
-    outermost = next(iter(own), None)
+    outermost = next((each for each in blocks if not _is_tests(each)), None)
     return lambda: outermost in blocks
 
 
