@@ -9,6 +9,8 @@ import pytest
 
 from ciphermq.errors import TableRefused
 from ciphermq.tables import LAYOUTS, create_table, open_table, read_table
+from ciphermq.tables import table as table_module
+from support.waiting import until
 
 KEYS = [b"alice", b"carol"]
 
@@ -90,6 +92,40 @@ def test_a_rebuild_that_ends_before_its_rename_leaves_readers_working(tmp_path, 
         assert reader.get(b"alice") == b"admin"
         with create(path):
             assert len(reader) == 0
+
+
+def test_a_rebuild_that_ends_before_its_rename_keeps_the_checkpoint(tmp_path, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with create(path := tmp_path / "rights") as table:
+        table.checkpoint(b"note")
+    monkeypatch.setattr(Path, "rename", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        create(path)
+    table, note = open_table(path)
+    table.close()
+    assert note == b"note"
+
+
+def test_readers_follow_a_table_that_is_deleted_and_then_rebuilt(tmp_path, monkeypatch):
+    monkeypatch.setattr(table_module, "_PATH_CHECK_INTERVAL", 0)
+    with abandoned(path := tmp_path / "rights") as reader:
+        path.unlink()
+        assert reader.get(b"alice") == b"admin"
+        with create(path):
+            assert reader.get(b"alice") is None
+
+
+def test_a_rebuild_leaves_a_backup_by_hard_link_whole(tmp_path):
+    with create(path := tmp_path / "rights") as table:
+        table.put(b"alice", b"admin")
+        table.checkpoint()
+    os.link(path, tmp_path / "backup")
+    with read_table(path) as reader, create(path):
+        until(lambda: len(reader) == 0, "the reader still has the former table")
+    with open_table(tmp_path / "backup")[0] as backup:
+        assert backup.get(b"alice") == b"admin"
 
 
 def test_another_file_with_a_second_name_is_not_marked(tmp_path):

@@ -18,8 +18,9 @@ counter or checksums differ was changed later, by a writer that crashed or by so
 can't be rolled back, since the kernel writes dirty pages at any time.
 
 **Replacement.** A table that grows or is rebuilt gets a new file. The writer sets a mark in the
-former file, which tells its readers to open the path again. The mark is set before the rename. If
-the writer renamed first and was then killed, nobody could open the former file to mark it.
+former file, which tells its readers to open the path again. The mark breaks the former file's
+checksum, so it is set only after the rename. A writer can be killed before it sets the mark, and a
+file that was deleted beforehand gets none. So readers also check the path at short intervals.
 
 **A full disk.** The whole file is allocated before it is mapped. A page without space on the disk
 would otherwise end the process with SIGBUS.
@@ -31,8 +32,6 @@ import fcntl
 import mmap
 import os
 import struct
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
@@ -60,7 +59,7 @@ _RESIDUE: Final = 0x2144DF1C
 CHANGES: Final = 0
 RECORDS: Final = 1
 REPLACED: Final = 2
-"""The counter that is 1 if another table has replaced this one at its path, or is about to."""
+"""The counter that is 1 if another table has replaced this one at its path."""
 _CHECKPOINT: Final = 3
 _CONTENTS: Final = 4
 
@@ -137,8 +136,20 @@ class MappedFile:
 
     def publish(self) -> None:
         """Rename a new table to its path, and tell the readers of the table that it replaces."""
-        with _marked_as_replaced(self.path):
+        try:
+            former = os.open(self.path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+        except OSError:
             _new(self.path).rename(self.path)
+            return
+        try:
+            _new(self.path).rename(self.path)
+            # A file with a second name, such as a backup, must stay as it is. Any other file is
+            # marked, because even a table with a damaged header can have readers.
+            status = os.fstat(former)
+            if status.st_nlink == 0 and status.st_size >= HEADER:
+                os.pwrite(former, _COUNTER.pack(1), _LIVE + REPLACED * _COUNTER.size)
+        finally:
+            os.close(former)
 
     def discard(self) -> None:
         """Delete a new table that was not published."""
@@ -211,37 +222,6 @@ class MappedFile:
 
 def _new(path: Path) -> Path:
     return path.with_name(path.name + ".new")
-
-
-@contextmanager
-def _marked_as_replaced(path: Path) -> Iterator[None]:
-    """Set `REPLACED` in the table at `path`, if there is one. Undo that if the `with` block fails
-    to replace the file.
-    """
-    try:
-        fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
-    except (FileNotFoundError, PermissionError):
-        fd = None
-    if fd is None:
-        yield
-        return
-    offset = _LIVE + REPLACED * _COUNTER.size
-    try:
-        # A table whose header is damaged can still have readers, so mark the file even if it
-        # doesn't look like a table. The exception is a file with a second hard link: it survives
-        # the rename, so it is marked only if it is a table.
-        if os.fstat(fd).st_nlink > 1 and os.pread(fd, len(_MAGIC), 0) != _MAGIC:
-            yield
-            return
-        before = os.pread(fd, _COUNTER.size, offset)
-        os.pwrite(fd, _COUNTER.pack(1)[: len(before)], offset)
-        try:
-            yield
-        except OSError:
-            os.pwrite(fd, before, offset)
-            raise
-    finally:
-        os.close(fd)
 
 
 def check_unused(path: Path) -> None:

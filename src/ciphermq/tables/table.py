@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -50,6 +51,9 @@ _SPINS: Final = 100
 run.
 """
 _PAUSE: Final = 0.001
+_PATH_CHECK_INTERVAL: Final = 0.1
+"""Seconds between a reader's checks for a new file that left no mark in the former one. A check
+takes longer than a lookup."""
 
 T = TypeVar("T")
 
@@ -65,8 +69,7 @@ def create_table(
 ) -> HashTable:
     """Create a table, replacing any other at that path, and open it for writing.
 
-    The readers of a replaced table switch to the new one, which is empty at first. Don't delete the
-    former file beforehand, because its readers could not be told then.
+    The readers of a replaced table switch to the new one, which is empty at first.
 
     Args:
         path: The table's file.
@@ -340,6 +343,7 @@ class HashTable(_Table):
             raise
         larger.counters[RECORDS] = self._counters[RECORDS]
         larger.publish()
+        former.counters[REPLACED] = 1  # `publish` doesn't mark a file that has a second name
         self.close()
         self._use(larger)
 
@@ -372,6 +376,7 @@ class TableReader(_Table):
     def __init__(self, file: MappedFile, patience: Seconds) -> None:
         super().__init__(file)
         self._attempts = _SPINS + round(to_seconds(patience) / _PAUSE)
+        self._next_path_check = time.monotonic() + _PATH_CHECK_INTERVAL
 
     def __len__(self) -> int:
         self._follow()
@@ -471,6 +476,15 @@ class TableReader(_Table):
     def _follow(self) -> None:
         """Switch to the table that has replaced this one, if there is one."""
         while self._counters[REPLACED] and not self._file.is_at_path():
-            successor = MappedFile.open(self._file.path, write=False)
-            self.close()
-            self._use(successor)
+            self._reopen()
+        if time.monotonic() >= self._next_path_check:
+            self._next_path_check = time.monotonic() + _PATH_CHECK_INTERVAL
+            # A deleted table stays in use until the path has a table again.
+            with suppress(OSError, TableRefused):
+                if not self._file.is_at_path():
+                    self._reopen()
+
+    def _reopen(self) -> None:
+        successor = MappedFile.open(self._file.path, write=False)
+        self.close()
+        self._use(successor)
