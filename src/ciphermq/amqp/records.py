@@ -118,6 +118,8 @@ class FolderRecords:
         if not path.exists():
             return False
         record = identity.key_record(now_ms())
+        if record == self.record(identity.name):  # a read-only identity could not take the lock
+            return False
         # The workers of a proxy do this at the same time. Without the lock, an earlier version
         # could overwrite a later one, which senders would then refuse as a rollback.
         with sealing_keys.locked(identity.keys.directory):

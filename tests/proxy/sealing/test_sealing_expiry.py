@@ -13,10 +13,10 @@ import pytest
 from ciphermq import amqp
 from ciphermq._common import clock, disk
 from ciphermq.amqp.records import export_records
-from ciphermq.client.identity import enrol
+from ciphermq.client.identity import enrol, sealing_keys
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.dates import DAY_MS
-from ciphermq.errors import KeyRecordExpired, RevocationListStale
+from ciphermq.errors import IdentityError, KeyRecordExpired, RevocationListStale
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
 from ciphermq.proxy.sealing.service import SealingService
 from ciphermq.testing.processes import free_port
@@ -137,6 +137,15 @@ def test_a_folder_that_cant_be_written_is_warned_of(company, go_to_day, caplog, 
     billing = proxy_of(company, "billing")
     assert refresh(billing) == refresh(billing) == {"billing"}
     assert sum("read-only" in line and EXPORT in line for line in caplog.messages) == 1
+
+
+def test_a_read_only_identity_with_a_current_record_gets_no_warning(company, caplog, monkeypatch):
+    def read_only(directory):
+        raise IdentityError(f"{directory} can't be written")
+
+    monkeypatch.setattr(sealing_keys, "locked", read_only)  # permissions don't stop root
+    assert refresh(proxy_of(company, "billing")) == set()
+    assert not caplog.messages
 
 
 def test_the_record_of_a_newer_key_on_another_machine_stays(company, go_to_day, tmp_path):
