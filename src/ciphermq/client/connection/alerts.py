@@ -1,4 +1,4 @@
-"""Tells the broker what needs a person at this client, since a client has no metrics of its own."""
+"""Reports alerts that need an operator to the broker, because a client has no metrics endpoint."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from ciphermq.protocol.cmq2 import frames
 
 
 class ClientAlerts:
-    """The active ones of `frames.CLIENT_ALERTS`. `current` gives the connection, if any."""
+    """The alerts that are active at one client, by their names in `frames.CLIENT_ALERTS`.
+
+    `current` returns the client's connection, or None while it has none.
+    """
 
     def __init__(self, current: Callable[[], BrokerConnection | None]) -> None:
         self._current = current
@@ -20,14 +23,16 @@ class ClientAlerts:
         self._reported: tuple[BrokerConnection | None, list[str]] = None, []
 
     async def set(self, name: str, *, active: bool) -> None:
-        """Raise or end an alert. If the broker can't be told now, a later call or connection does
-        that."""
+        """Raise or clear an alert.
+
+        If the broker can't be reached now, a later call or the next connection reports the change.
+        """
         self._active[name] = active
         if (connection := self._current()) is not None:
             await self.report(connection)
 
     async def report(self, connection: BrokerConnection) -> None:
-        """Send the alerts, unless `connection` has them. Raises nothing."""
+        """Send the active alerts, unless they were already sent on `connection`. Never raises."""
         names = [name for name, active in self._active.items() if active]
         last, known = self._reported
         if connection.hello.takes_alerts and names != (known if last is connection else []):
@@ -39,8 +44,11 @@ class ClientAlerts:
 def key_service_checks(
     alerts: ClientAlerts, used: Mapping[str, str]
 ) -> list[Callable[[], Awaitable[None]]]:
-    """The hourly check of the commands that were `used` for the identity, and of that for
-    PostgreSQL's password. The list is empty if there is no command."""
+    """Return the hourly check that the commands which fetch secrets still work.
+
+    The check covers the commands that were `used` to open the identity, and the command for
+    PostgreSQL's password. The list is empty if there is no such command.
+    """
     commands = {**used, **key_service.command_in(key_service.POSTGRES_PASSWORD_COMMAND)}
     if not commands:
         return []
@@ -49,7 +57,8 @@ def key_service_checks(
     watch = KeyServiceWatch(commands)
 
     async def check() -> None:
-        if watch.is_due:  # with short certificates, the other checks come every few minutes
+        if watch.is_due:
+            # With short-lived certificates, `check` is called every few minutes, not hourly.
             await alerts.set("key_service", active=not await watch.check())
 
     return [check]

@@ -1,4 +1,4 @@
-"""A client as a witness of its broker's audit trail: it stores the heads that the broker sends."""
+"""Stores the heads of the broker's audit trail at the client, so that tampering can be detected."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class AuditWitness:
     def note_hello(self, connection: BrokerConnection, asked_ms: int) -> None:
         """Store the head of a new connection's HELLO, in the background.
 
-        `asked_ms`: a time before the connection was opened.
+        `asked_ms` is a time from before the connection was opened.
         """
         head = connection.hello.audit_head
         if head is not None:
@@ -50,13 +50,14 @@ class AuditWitness:
                 await self._save(msgspec.convert(found, TrailHead), connection.url, asked_ms)
 
     async def close(self) -> None:
-        """Wait until the heads are stored."""
-        # Tasks from before a fork wait for a thread of the parent.
+        """Wait until the background tasks have stored their heads."""
+        # A task that was inherited through a fork waits for a thread of the parent process, and
+        # would never finish. So we wait only for this process's tasks.
         saving = [task for task, process in self._saving.items() if process == os.getpid()]
         await asyncio.gather(*saving, return_exceptions=True)
 
     async def _save(self, head: TrailHead, url: str, asked_ms: int) -> None:
-        """`url` is that of this server alone, since each server has a trail of its own."""
+        """Store `head` under `url`, which must name a single server: each has its own trail."""
         try:
             wrong = await in_thread(keep_head, self._path, head, url, now_ms(), asked_ms=asked_ms)
         except (CipherMQError, OSError) as error:

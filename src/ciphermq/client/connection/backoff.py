@@ -20,7 +20,7 @@ class Backoff:
         self._most = most
         self._random = rng or chance.jitter
         self.attempts = 0
-        """Delays given since the last `reset`."""
+        """How many delays were returned since the last `reset`."""
 
     def next(self) -> float:
         """The next delay: between half and all of a ceiling that doubles up to the maximum.
@@ -28,7 +28,7 @@ class Backoff:
         It is random, so that the clients of a restarted broker don't all reconnect at the same
         moment.
         """
-        # Beyond 2**32 times the first delay the ceiling has long been reached.
+        # The exponent is capped to avoid an overflow. The maximum is reached long before 2**32.
         ceiling = min(self._most, self._first * 2.0 ** min(self.attempts, 32))
         self.attempts += 1
         return ceiling * self._random.uniform(0.5, 1.0)

@@ -71,8 +71,11 @@ _RESULTS: Final[dict[type[Request], type | UnionType]] = {
     frames.Page: dict,
     frames.CheckAccess: dict,
 }
-"""The type of result that a request's OK has; the others have none. The broker could put any value
-there, and ``bytes()`` of a number is as many zeros."""
+"""The expected result type of each request. Requests that aren't listed have no result.
+
+Results are checked because a hostile broker could send any value. For example, ``bytes()`` of a
+huge number would allocate that many zeros.
+"""
 
 
 class DeliverySink(Protocol):
@@ -97,7 +100,7 @@ class PublishListener(Protocol):
 
 
 class ConnectionOwner(Protocol):
-    """Opens the next connection."""
+    """The owner of a connection, which opens the next one when this one ends."""
 
     def replace(self, connection: BrokerConnection) -> None:
         """The broker asks for a new connection, to be opened before this one closes."""
@@ -119,7 +122,7 @@ class BrokerConnection:
         self._timeout = request_timeout
         self._loop = asyncio.get_running_loop()
         self.transport: FrameConnection | None = None
-        """None until the HELLOs."""
+        """The underlying connection, or None until both sides have sent HELLO."""
         self._error: CipherMQError | None = None
         self._requests: dict[int, asyncio.Future[Any]] = {}
         self._kinds: dict[int, type[Request]] = {}
@@ -140,7 +143,9 @@ class BrokerConnection:
         self.clock: RemoteClock
         """The broker's clock, once HELLO has arrived."""
         self._corrected_ms = 0
-        """The time in a RECONNECT, which may follow directly on the broker's HELLO."""
+        """The broker's time from a RECONNECT frame, or 0. That frame can arrive before `start`
+        runs, and its time then replaces the time in HELLO.
+        """
         self.replacing = False
         """The broker has asked for a replacement."""
         self.useful = False
@@ -151,7 +156,7 @@ class BrokerConnection:
 
     @property
     def alive(self) -> bool:
-        """Whether it can be used; False from the moment the broker closes it."""
+        """Whether the connection can be used. False as soon as the broker closes it."""
         return self.transport is not None and self._error is None and self.transport.open
 
     @property
@@ -166,7 +171,7 @@ class BrokerConnection:
 
     @property
     def url(self) -> str:
-        """The URL of this one server; the client's may name several."""
+        """The URL of the connected server. The client's own URL may name several servers."""
         return self.transport.url if self.transport is not None else ""
 
     @property
@@ -177,8 +182,11 @@ class BrokerConnection:
         return self.transport.hello
 
     def start(self, transport: FrameConnection) -> None:
-        """Called after the HELLOs. Raises why the connection has ended, if it has: its end may
-        follow directly on the broker's HELLO."""
+        """Begin to use `transport`, after both sides have sent HELLO.
+
+        The broker may close the connection directly after its HELLO. In that case, raise the error
+        with which the connection ended.
+        """
         self.transport = transport
         if self._error is not None:
             transport.close()
@@ -198,8 +206,10 @@ class BrokerConnection:
     # --- requests -----------------------------------------------------------------------------
 
     async def request(self, kind: type[Request], **members: Any) -> Any:
-        """The result of a request. Raises the broker's refusal, `ConnectionLost`, or
-        `WaitTimeout` when no answer comes in time."""
+        """Send a request, and return its result.
+
+        Raises the broker's refusal, `ConnectionLost`, or `WaitTimeout` if no answer comes in time.
+        """
         return await self._answer(self._send_request(kind, members), kind)
 
     def _send_request(self, kind: type[Request], members: dict[str, Any]) -> int:
@@ -268,7 +278,9 @@ class BrokerConnection:
             self._cancel_without_waiting(answer.result())
 
     def abandon(self, consumer: int) -> None:
-        """End a consumer without waiting, unless it has ended. Its unacked messages return."""
+        """Cancel a consumer, if it still runs, without waiting. Its unacked messages are
+        requeued.
+        """
         if consumer in self._sinks:
             self._cancel_without_waiting(consumer)
 
@@ -277,7 +289,8 @@ class BrokerConnection:
         self.withheld_acks.flush()
         if self.alive:
             number = self._send_request(frames.Cancel, {"consumer": consumer, "release": True})
-            # The broker refuses this if it has ended the consumer itself.
+            # The broker refuses the request if it has already ended the consumer. Retrieve that
+            # error, so that asyncio doesn't log it.
             self._requests[number].add_done_callback(asyncio.Future.exception)
 
     async def cancel(self, consumer: int, *, release: bool) -> None:
@@ -291,9 +304,12 @@ class BrokerConnection:
             self._sinks.pop(consumer, None)
 
     async def fetch(self, queue: str, messages: int) -> list[DeliverFrame]:
-        """About `messages` messages of the queue at most, without waiting for more. They return to
-        the queue if the caller is cancelled or the answer comes too late."""
-        # One at a time, until the answer: deliveries of two fetches could not be distinguished.
+        """Fetch up to about `messages` messages that are in the queue now.
+
+        The messages are requeued if the caller is cancelled or the answer comes too late.
+        """
+        # A delivery doesn't say which fetch it belongs to. So only one fetch runs at a time, and
+        # holds the lock until its answer arrives.
         await self._in_time(self._fetching.acquire(), frames.Fetch)
         try:
             number = self._send_request(frames.Fetch, {"queue": queue, "messages": messages})
@@ -328,8 +344,11 @@ class BrokerConnection:
             self.transport.send(Credit(consumer=consumer, messages=messages))
 
     def ack(self, tag: int, bitmap: bytes, *, linger: float = 0.0) -> None:
-        """Settle messages of a delivery. A late ack is no error: the messages are redelivered.
-        The ack may wait `linger` seconds for another frame."""
+        """Ack messages of a delivery.
+
+        An ack after the connection has ended is no error: the messages are redelivered. The ack may
+        wait up to `linger` seconds, to be written together with another frame.
+        """
         if self._error is None and self.transport is not None:
             self._acks_sent += 1
             self.transport.send(AckFrame(self._acks_sent, tag, bitmap), linger=linger)
@@ -369,7 +388,8 @@ class BrokerConnection:
         if self._has_refused_nack and self.alive:
             _log.warning("the broker has refused a nack, so the client reconnects")
             self.useful = False  # the back-off grows while the broker goes on refusing
-            # That message may come again, so the deliveries behind it must not be handled first.
+            # The message of the refused nack may be redelivered, and later deliveries must not be
+            # handled before it. Closing the connection requeues them all.
             self.close("a nack was not stored")
 
     async def wait_settled(self, limit: float) -> None:
@@ -396,7 +416,8 @@ class BrokerConnection:
     def on_frame(self, frame: Frame) -> None:
         """Handle a frame from the broker."""
         if isinstance(self._error, RemoteProtocolError):
-            return  # it came behind the fault, and what it would be checked against is gone
+            # After a protocol error, the state that a frame would be checked against is gone.
+            return
         self.useful = self.useful or not isinstance(frame, Hello | Error | Close)
         match frame:
             case DeliverFrame():
@@ -431,7 +452,8 @@ class BrokerConnection:
             elif (sink := self._sinks.get(frame.consumer)) is not None:
                 sink.deliver(frame)
         except RemoteProtocolError as error:
-            # More than was asked for: otherwise the broker could fill this machine's memory.
+            # The broker has delivered more than we asked for. We close the connection, because a
+            # hostile broker could otherwise fill this machine's memory.
             self._broke_protocol(error)
 
     def _take_fetched(self, frame: DeliverFrame) -> None:
@@ -458,11 +480,11 @@ class BrokerConnection:
             else:
                 self.publisher.confirmed(self, frame.number)
         except RemoteProtocolError as error:
-            # An answer to a publish that was never sent, or a second answer.
+            # The broker has answered a publish that was never sent, or has answered one twice.
             self._broke_protocol(error)
 
     def _broke_protocol(self, error: RemoteProtocolError) -> None:
-        """Report the error to the broker, and end."""
+        """Report the broker's protocol error to the broker, and end the connection."""
         if self.transport is not None:
             self.transport.fail(error)
         self._end(error)
@@ -475,7 +497,8 @@ class BrokerConnection:
             return
         sink = self._consuming.pop(frame.request, None)
         if sink is not None:
-            # Now, not when the waiting task runs: the first deliveries may follow directly.
+            # The first deliveries may directly follow this frame. So we register the sink now, and
+            # not later when the waiting task runs.
             self._sinks[frame.result] = sink
             sink.started(frame)
         answer = self._requests.pop(frame.request, None)
@@ -492,7 +515,7 @@ class BrokerConnection:
     # --- the end --------------------------------------------------------------------------------
 
     def close(self, reason: str = "") -> None:
-        """Close in order: frames already sent still arrive, answers are not awaited."""
+        """Close gracefully. Frames already sent still arrive, but their answers are not awaited."""
         self.withheld_acks.flush()
         if self.transport is not None:
             self.transport.close(reason)
@@ -528,7 +551,8 @@ class BrokerConnection:
         for answer in requests.values():
             if not answer.done():
                 answer.set_exception(_lost(error))
-                answer.exception()  # retrieved: the caller may have gone
+                # Retrieve the exception, or asyncio logs it if the caller has stopped waiting.
+                answer.exception()
         self._settled.set()
         self._owner.ended(self, error)
 
@@ -539,7 +563,7 @@ class BrokerConnection:
 
 
 def _is_result(result: Any, kind: type[Request]) -> bool:
-    """Whether `result` has the type of an answer to `kind`, down to its rows."""
+    """Return whether `result`, and each of its rows, has the type expected for `kind`."""
     if not isinstance(result, _RESULTS[kind]):
         return False
     if kind is frames.Status:

@@ -1,6 +1,6 @@
-"""Gets all CRLs whose revocations count at a broker: those in use, and those that are set aside.
+"""Fetches all CRLs whose revocations a broker applies: those in use, and those it has set aside.
 
-Each has a request of its own, since one CRL may fill an answer.
+Each CRL is fetched with its own request, because a single CRL may fill a whole answer.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ from ciphermq.errors import MalformedFrame, ResourceLimit
 from ciphermq.protocol.cmq2.frames import CrlGet
 
 _MAX_CRLS: Final = 32
-"""A hostile broker could otherwise send new bytes for ever."""
+"""The most CRLs to fetch. Without a limit, a hostile broker could send new ones forever."""
 
 
 async def fetch_all(request: Callable[..., Awaitable[Any]]) -> list[bytes]:
     """Return the broker's CRLs (DER, unverified), the newest one in use first.
 
-    `request` is a connection's. Raises as it does, `MalformedFrame` or `ResourceLimit`.
+    `request` is a connection's `request` method. Raises its errors, `MalformedFrame` or
+    `ResourceLimit`.
     """
     found: dict[bytes, bytes] = {}
     while len(found) <= _MAX_CRLS:

@@ -1,7 +1,7 @@
 """Updates the CRLs of a client and of its broker to the newest that either has seen.
 
-Neither the broker nor another client is trusted with this: a CRL is installed only if one of the
-identity's CAs has signed it, and it is newer than all that the identity has seen.
+The client trusts neither the broker nor other clients for CRLs. It installs a CRL only if one of
+the identity's CAs has signed it, and it is newer than every CRL that the identity has seen.
 """
 
 from __future__ import annotations
@@ -32,10 +32,15 @@ from ciphermq.protocol.body import Messages
 from ciphermq.protocol.cmq2 import frames
 
 CRL_POLL: Final = 20.0  # limit
-"""How often a connected client asks the broker for a new CRL. Without one, the answer is empty."""
+"""How often a connected client asks the broker for a new CRL. If there is none, the answer is
+empty.
+"""
 
 _FETCH_INTERVAL: Final = 60.0
-"""Seconds between two fetches for a number in a batch. Any client can write any number there."""
+"""The minimum seconds between two fetches that a newer CRL number in a batch triggers.
+
+A sender can claim any number, so without this limit it could cause a fetch with every batch.
+"""
 
 _log = get_logger("client")
 
@@ -59,7 +64,9 @@ class CrlUpdates:
         self._clock = from_source(clock)
         self._next_fetch = 0.0
         self._fetched: set[bytes] = set()
-        """The digests of the last fetch. A CRL that was refused is no news at the next poll."""
+        """The digests of the CRLs in the last fetch, so that a refused CRL isn't fetched again at
+        every poll.
+        """
 
     # --- with the broker ----------------------------------------------------------------------
 
@@ -80,12 +87,13 @@ class CrlUpdates:
         return is_new
 
     async def watch(self) -> None:
-        """Get each new CRL of the broker's, until cancelled."""
+        """Poll the broker for new CRLs and install them, until cancelled."""
         while True:
             await asyncio.sleep(CRL_POLL)
             try:
                 await self._poll(await self._connected())
-            except (CipherMQError, OSError) as error:  # the hourly exchange reports a lasting one
+            except (CipherMQError, OSError) as error:
+                # If the failure lasts, the hourly CRL exchange reports it.
                 _log.debug("the broker was not asked for a new CRL", error=str(error))
 
     async def _poll(self, connection: BrokerConnection) -> None:
@@ -99,7 +107,8 @@ class CrlUpdates:
         try:
             return await self._update(partial(self._identity.install_crl, der))
         except ReceiverFault as error:
-            # The others may be of CAs that only the broker trusts.
+            # The broker's other CRLs may come from CAs that only the broker trusts. So only a
+            # refusal of the newest CRL deserves a warning.
             log = _log.warning if is_newest else _log.debug
             log("the broker's CRL was not accepted", error=str(error))
             return False
@@ -109,7 +118,10 @@ class CrlUpdates:
             return self._identity.verifier.revocation_lists is not before
 
     async def _update(self, change: Callable[[], bool]) -> bool:
-        """Run `change` in a thread. A CRL is in use even if storing it has failed."""
+        """Run `change` in a thread, and call `on_newer` if the CRLs in use have changed.
+
+        They can change even if `change` raises, because a CRL is used although storing it failed.
+        """
         before = self._identity.verifier.revocation_lists
         try:
             return await in_thread(change)
@@ -118,7 +130,9 @@ class CrlUpdates:
                 self._on_newer()
 
     async def compare(self, connection: BrokerConnection) -> None:
-        """Act on the numbers in a new connection's HELLO."""
+        """Compare the CRL numbers in a new connection's HELLO with ours, and exchange newer
+        CRLs.
+        """
         hello, own = connection.hello, self._identity.verifier.crl_number
         if hello.crl_number > own or hello.crl_number == frames.LARGEST_NUMBER:
             await self.fetch(connection)
@@ -133,7 +147,10 @@ class CrlUpdates:
             )
 
     async def hand_over(self, connection: BrokerConnection) -> None:
-        """Give the broker each CRL that is newer than its HELLO said, as after a restore."""
+        """Send the broker each CRL that is newer than the number in its HELLO.
+
+        A broker falls behind, for example, when it is restored from a backup.
+        """
         offered = connection.hello.takes_crls
         for crl in self._parts():
             if crl.number > offered.get(crl.issuer_id, crl.number):
@@ -142,7 +159,10 @@ class CrlUpdates:
     async def _hand_over_same_numbers(
         self, connection: BrokerConnection, theirs: Collection[bytes]
     ) -> None:
-        """A restored CA issues a number twice, and HELLO doesn't show which CRL the broker has."""
+        """Send the broker each CRL that has the same number as the broker's, but other content.
+
+        A CA that was restored from a backup can issue a number twice, and HELLO shows only numbers.
+        """
         offered = connection.hello.takes_crls
         for crl in self._parts():
             if crl.number == offered.get(crl.issuer_id) and crl.der not in theirs:
@@ -165,9 +185,9 @@ class CrlUpdates:
     # --- from senders -------------------------------------------------------------------------
 
     async def learn_from(self, messages: Messages, sender: str) -> None:
-        """Act on the CRL and the CRL numbers in an opened batch.
+        """Install the CRL that an opened batch carries, or fetch one if the sender's is newer.
 
-        Raises nothing: the batch is genuine.
+        Never raises, because a problem with a CRL is no reason to refuse a genuine batch.
         """
         if messages.revocation_list is not None:
             await self.install_forwarded(messages.revocation_list)
@@ -177,7 +197,8 @@ class CrlUpdates:
         self._next_fetch = self._clock() + _FETCH_INTERVAL
         reason = "the broker has no newer one, or hides it"
         try:
-            await self._update(self._identity.refresh)  # another process may have installed it
+            # Another process of this identity may have installed the newer CRL already.
+            await self._update(self._identity.refresh)
             if self._is_behind(numbers):
                 await self.fetch()
         except (CipherMQError, OSError) as error:

@@ -43,9 +43,12 @@ def needs_another(identity: Identity, now_ms: int) -> bool:
 async def replace(
     identity: Identity, url: str, options: LinkOptions, *, limit: float, now_ms: int
 ) -> bool:
-    """Install the broker's CRL where the client's own has expired, within `limit` seconds. Returns
-    whether a new CRL was installed. Raises only temporary errors: the caller's own error, that the
-    CRL has expired, would say that a person is needed."""
+    """Replace the client's expired CRL with the broker's CRL, within `limit` seconds.
+
+    Returns whether a new CRL was installed. A temporary error is raised, because the caller would
+    otherwise report the expired CRL, which wrongly suggests that an operator must act. Other errors
+    are only logged.
+    """
     try:
         if not await in_thread(needs_another, identity, now_ms):
             return False
@@ -75,12 +78,15 @@ async def replace(
 
 
 async def install(identity: Identity, connection: ShortConnection) -> bool:
-    """Use the broker's CRLs, and return whether any was new. Raises `ReceiverFault` if the one
-    that it uses is bad."""
+    """Install the broker's CRLs, and return whether any was new.
+
+    Raises `ReceiverFault` if the broker's newest CRL is not acceptable.
+    """
     newest, *others = await broker_crls.fetch_all(connection.request)
     is_new = await _install(identity, newest)
     for der in others:
-        with suppress(ReceiverFault):  # of a CA that only the broker trusts
+        with suppress(ReceiverFault):
+            # This CRL may come from a CA that only the broker trusts.
             is_new |= await _install(identity, der)
     return is_new
 
@@ -95,7 +101,7 @@ async def _install(identity: Identity, der: bytes) -> bool:
 
 
 def context_without_crl(identity: Identity) -> ssl.SSLContext:
-    """The identity's TLS context, in which OpenSSL looks at no CRL."""
+    """Return the identity's TLS context, with OpenSSL's CRL check turned off."""
     context = identity.ssl_context()
     context.verify_flags &= ~ssl.VERIFY_CRL_CHECK_LEAF
     return context

@@ -12,8 +12,7 @@ T = TypeVar("T")
 
 
 class FetchCache(Generic[T]):
-    """A cache of what was fetched about clients, by client id. Callers at the same time share one
-    fetch."""
+    """A cache of data about other clients, by client id. Concurrent callers share one fetch."""
 
     def __init__(
         self,
@@ -21,7 +20,7 @@ class FetchCache(Generic[T]):
         lifetime: float,
         max_entries: float = math.inf,
     ) -> None:
-        """`lifetime`: seconds after which an entry is fetched again."""
+        """Create a cache whose entries expire after `lifetime` seconds."""
         self._fetch = fetch
         self._lifetime = lifetime
         self._max_entries = max_entries
@@ -49,7 +48,7 @@ class FetchCache(Generic[T]):
         self._tasks.pop(client, None)
 
     def clear(self) -> None:
-        """`discard` everything."""
+        """Remove all entries, and don't cache the results of fetches that are running."""
         self._entries.clear()
         self._tasks.clear()
 

@@ -1,9 +1,9 @@
-"""Keeps the queues and bindings that a running program depends on.
+"""Declares again the queues and bindings that a running program needs, if the broker loses them.
 
-A broker that is restored from a backup tells no client which declarations it lacks.
-Nor does a subscriber hear that its binding was removed: it just gets no more messages. So a client
-compares. On each new connection it looks for its exchanges and its kept queues, before senders and
-receivers get that connection. In between it looks for its kept bindings.
+A broker that is restored from a backup doesn't tell its clients which declarations it lacks. A
+subscriber isn't told that its binding was removed either: it just gets no more messages. So the
+client checks for itself. On each new connection, it checks its exchanges and the queues passed to
+`keep`, before senders and receivers get the connection. It also checks the bindings at intervals.
 
 The broker doesn't say why a binding is gone, so an operator's `unbind` is undone too. To end a
 subscription, an operator stops the program first, or takes away its right to the exchange.
@@ -37,7 +37,11 @@ _log = get_logger("client")
 
 
 class KeptTopology:
-    """Only repeats what `store` remembers, so the client's own `unbind` or `delete` is final."""
+    """Restores a client's missing exchanges, queues and bindings.
+
+    It only repeats the declarations that `store` remembers, so it never undoes the client's own
+    `unbind` or `delete`.
+    """
 
     def __init__(
         self,
@@ -55,7 +59,10 @@ class KeptTopology:
         self._watching: asyncio.Task[None] | None = None
 
     def keep(self, holder: object, queue: str, binding: tuple[str, str] | None) -> None:
-        """Keep a queue and its binding to an exchange, until `release` or the end of `holder`."""
+        """Restore `queue` and its `binding` whenever they go missing.
+
+        This lasts until `holder` is passed to `release` or is garbage-collected.
+        """
         if binding is None:
             self._kept[holder] = Declaration(frames.Declare, queue)
             return
@@ -68,7 +75,10 @@ class KeptTopology:
         self._kept.pop(holder, None)
 
     def why_missing(self) -> str | None:
-        """Name a binding that the broker lacks and refuses. Any thread may ask."""
+        """Describe a missing binding that the broker refuses to restore, or return None.
+
+        Any thread may call this.
+        """
         for what, reason in self._failures.copy().items():
             return f"the queue {what.queue} is not bound to the exchange {what.exchange}: {reason}"
         return None
@@ -112,7 +122,8 @@ class KeptTopology:
     async def _bind(self, connection: BrokerConnection, what: Declaration) -> None:
         names = {"queue": what.queue, "exchange": what.exchange, "routing_key": what.routing_key}
         try:
-            await self._register(connection)  # this makes the inbox
+            # Registering the key record creates the client's inbox.
+            await self._register(connection)
             await self._store.repeat(connection, Declaration(frames.Declare, None, what.exchange))
             if await self._store.repeat(connection, what):
                 _log.warning(_RESTORED, **names)
@@ -143,9 +154,13 @@ async def has_queue(connection: BrokerConnection, queue: str) -> bool:
 
 
 async def _rows(connection: BrokerConnection, what: str, prefix: str) -> list[dict[str, Any]]:
-    """The first rows of a list. What they leave out is declared again, which changes nothing."""
+    """Return the first rows of one of the broker's listings.
+
+    Anything beyond those rows counts as missing and is declared again, which is harmless.
+    """
     rows: list[dict[str, Any]] = []
-    for offset in range(0, MAX_DECLARATIONS, limits.MAX_LISTING):  # a hostile list has no end
+    for offset in range(0, MAX_DECLARATIONS, limits.MAX_LISTING):
+        # The range is bounded, because a hostile broker could send pages forever.
         rows += (page := await _page(connection, what, prefix, offset))
         if len(page) < limits.MAX_LISTING:
             break

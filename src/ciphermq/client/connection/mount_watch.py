@@ -16,7 +16,10 @@ _log = get_logger("client")
 
 
 class MountWatch:
-    """Loads swapped files, and raises an alert while they or the state directory are unusable."""
+    """Loads the mount's files when they are replaced.
+
+    Raises an alert while those files or the state directory are unusable.
+    """
 
     def __init__(
         self, identity: Identity, alerts: ClientAlerts, publish: Callable[[], Awaitable[None]]
@@ -30,7 +33,7 @@ class MountWatch:
         self._faults: dict[str, str | None] = {}
 
     async def run(self) -> None:
-        """Look every few seconds, until cancelled."""
+        """Check the mount and the state directory every few seconds, until cancelled."""
         directory = self._identity.directory
         while True:
             await self._note("state_directory", await in_thread(directory.state_warning))
@@ -44,9 +47,10 @@ class MountWatch:
                     _log.debug("the mount's new files are not published yet", error=str(error))
 
     def _load(self) -> str | None:
-        """Load the files if they have changed. Returns what is wrong with them."""
+        """Load the files if they have changed. Return what is wrong with them, or None."""
         try:
-            # Before the files are read: those that are swapped meanwhile then look new.
+            # Take the stamps before reading the files. If the files are replaced while we read, the
+            # next check then sees a change.
             stamps = self._identity.directory.stamps()
             if stamps != self._loaded and self._identity.refresh():
                 _log.info("loaded the mount's new files", client=self._identity.name)

@@ -1,9 +1,11 @@
 """A connection that is reopened whenever it ends.
 
-There is one current `BrokerConnection` at most. When it ends, the next one is opened, after growing
-delays, for as long as it takes. When the broker asks for a replacement (its TLS keys have encrypted
-enough), the next one is opened first. The listeners use it at once, and still await answers on the
-old one, which is closed when all have come.
+There is at most one current `BrokerConnection`. When it ends, the client reconnects with growing
+delays, for as long as it takes.
+
+The broker asks for a replacement when a connection's TLS keys have encrypted too much data. Then
+the new connection is opened first, and the listeners use it at once. The old connection is closed
+when all outstanding answers have arrived on it.
 """
 
 from __future__ import annotations
@@ -37,28 +39,37 @@ RETIRE_POLL: Final = 0.05  # limit
 """How often a client checks whether a replaced connection has all its answers."""
 
 REASONS_REMEMBERED: Final = 16
-"""How many logged reasons a waiting client remembers. The servers of a URL fail in a random order,
-each with its own reason."""
+"""How many failure reasons a reconnecting client remembers, so that it logs each only once.
+
+One is not enough: the servers of a URL are tried in random order, and each has its own reason.
+"""
 
 _log = get_logger("client")
 _user_log = get_logger("client.connection")
-"""The log for what a waiting user should see."""
+"""The logger for messages that a user should see while waiting for the broker."""
 
 _UNREACHABLE: Final = (ConnectFailed, ConnectionLost, Unavailable, WaitTimeout)
-"""`WaitTimeout` comes only after the TLS handshake, and so from the right port."""
+"""The errors that mean that the broker is unavailable for now. `WaitTimeout` is among them because
+it occurs only after the TLS handshake, so the port is right.
+"""
 
 
 def is_unreachable(error: BaseException) -> bool:
-    """Whether a connection failed only because the broker can't be reached now. Waiting fixes
-    neither a name without an address nor a refusal by TLS or the broker."""
+    """Return whether a connection failed only because the broker can't be reached now.
+
+    An unknown host name and a refusal by TLS or the broker don't count: waiting won't fix them.
+    """
     if isinstance(error, TlsFailed):
         return error.unfinished
     return isinstance(error, _UNREACHABLE) and not isinstance(error, HostUnknown)
 
 
 def is_outage(error: BaseException) -> bool:
-    """Whether a connection failed without a refusal. Unlike `is_unreachable`, this covers a peer
-    that is silent in the handshake, which `connect` takes for a wrong port."""
+    """Return whether a connection failed without being refused.
+
+    Unlike `is_unreachable`, this includes a peer that stays silent during the TLS handshake, which
+    `connect` treats as a wrong port.
+    """
     return error.temporary if isinstance(error, TlsFailed) else is_unreachable(error)
 
 
@@ -66,7 +77,7 @@ class ConnectionListener(Protocol):
     """A user of the connection, which is notified when the connection changes."""
 
     def attach(self, connection: BrokerConnection) -> None:
-        """Use this connection from now on. The former may still be alive: finish on it."""
+        """Use `connection` from now on. Work begun on the previous one may still finish there."""
 
     def detach(self, connection: BrokerConnection) -> None:
         """This connection has ended."""
@@ -81,7 +92,8 @@ class ConnectionListener(Protocol):
 class ReconnectingConnection:
     """The connection of one client (aio-pika: `RobustConnection`).
 
-    It is a `broker_connection.ConnectionOwner`."""
+    It implements `broker_connection.ConnectionOwner`.
+    """
 
     def __init__(
         self, url: str, opener: Callable[[], Awaitable[BrokerConnection]], close_timeout: float
@@ -89,10 +101,10 @@ class ReconnectingConnection:
         """`opener` opens a connection whose owner is this object."""
         self.url = url
         self.connections_made = 0
-        """Opened so far."""
+        """How many connections were opened so far."""
         self.affinity = Affinity()
         self.broker_clock: RemoteClock | None = None
-        """None while there is no connection."""
+        """The broker's clock, or None while there is no connection."""
         self._listeners: list[ConnectionListener] = []
         self._opener = opener
         self._close_timeout = close_timeout
@@ -126,8 +138,11 @@ class ReconnectingConnection:
 
     @property
     def recent_outage(self) -> Unavailable | None:
-        """Why a server has just closed a connection. One that is cut off from its queues accepts
-        the next, and names the cause only when it closes that too."""
+        """The `Unavailable` error with which a server recently closed the connection, or None.
+
+        A server that is cut off from its queues still accepts the next connection, and names the
+        cause only when it closes that one too. Until then, this error is the only explanation.
+        """
         error = self._last_error
         is_recent = self._loop.time() - self._down_since < 2 * limits.RECONNECT_BACKOFF_MAX
         return error if is_recent and isinstance(error, Unavailable) else None
@@ -138,7 +153,7 @@ class ReconnectingConnection:
         return self._closed
 
     def check_open(self) -> None:
-        """Raise `UsageError` after `close`, and in another process or event loop."""
+        """Raise `UsageError` if the client is closed, or is used in another process or loop."""
         self.affinity.check()
         if self._closed:
             raise UsageError("this client is closed")
@@ -157,7 +172,8 @@ class ReconnectingConnection:
             async with asyncio.timeout(limit):
                 return await waiting
         except TimeoutError:
-            if (connection := self.current) is not None:  # it came together with the timeout
+            if (connection := self.current) is not None:
+                # The connection was made at the same moment as the timeout.
                 return connection
             raise WaitTimeout(f"waited {limit:.3g} s for a connection: {self.describe()}") from None
         finally:
@@ -183,8 +199,10 @@ class ReconnectingConnection:
             self._listeners.remove(listener)
 
     async def start(self, wait: float) -> None:
-        """Make the first connection, or raise why it failed. With `wait`, an unreachable broker is
-        retried for that many seconds, and the last failure is raised."""
+        """Make the first connection, or raise the reason why it failed.
+
+        An unreachable broker is retried for up to `wait` seconds. Then the last error is raised.
+        """
         deadline = self._loop.time() + wait
         while True:
             try:
@@ -200,7 +218,7 @@ class ReconnectingConnection:
         self._start_reconnect_task()
 
     async def close(self) -> None:
-        """Close all connections, in order where they are alive."""
+        """Stop reconnecting, and close all connections gracefully."""
         self._closed = True
         tasks = [
             task for task in (self._reconnect_task, *self._retiring.values()) if task is not None
@@ -210,7 +228,9 @@ class ReconnectingConnection:
         try:
             await asyncio.gather(*tasks, return_exceptions=True)
             await self._loop_end.aclose()
-        finally:  # also if this is cancelled: the broker would keep the unacked messages
+        finally:
+            # Close the connections even if this call is cancelled. Otherwise the broker would not
+            # requeue their unacked messages.
             connections = [each for each in (self._current, *self._retiring) if each is not None]
             self._fail_waiting(ConnectionLost("the client was closed while the call waited"))
             for connection in connections:
@@ -238,26 +258,34 @@ class ReconnectingConnection:
             self._changed.clear()
 
     async def _reconnect(self) -> None:
-        """After a bug, callers that wait for a connection get its error at once."""
+        """Open the next connection. An unexpected error also fails all callers that wait for it."""
         connection = None
         try:
             connection = await self._open_with_retries()
             self._adopt(connection)
         except Exception as error:
-            if connection is not None:  # some listeners may not have got it
+            if connection is not None:
+                # Some listeners may not have been attached, so the connection can't be used.
                 connection.close("an internal error")
             self._fail_waiting(error)
             raise
 
     def _reconnect_task_ended(self, _: asyncio.Task[None]) -> None:
-        """The task has ended: at `close`, or because the program cancelled all tasks."""
+        """Restart the reconnect task if it ended without `close`.
+
+        That happens when the program cancels all of its tasks.
+        """
         if not self._closed:
-            # Not at once: some programs cancel tasks until there are none.
+            # Some programs cancel tasks in a loop until none is left. Restart after a delay, so
+            # that such a loop can end.
             self._loop.call_later(limits.RECONNECT_BACKOFF_INITIAL, self._start_reconnect_task)
 
     async def _wait_for_loop_end(self) -> AsyncGenerator[None]:
-        """End the task with the event loop if nobody closes the client: `asyncio.run` cancels all
-        tasks, and then closes all asynchronous generators, such as this one."""
+        """Stop the reconnect task when the event loop ends, if nobody has closed the client.
+
+        This is a generator because `asyncio.run` closes all asynchronous generators after it has
+        cancelled all tasks.
+        """
         try:
             yield
         finally:
@@ -277,7 +305,8 @@ class ReconnectingConnection:
                 if not self._backoff.attempts:
                     self._backoff.next()
                 reason = str(error)
-                if reason not in logged:  # each reason once: it can take hours
+                if reason not in logged:
+                    # An outage can last for hours, so each reason is logged only once.
                     event = (
                         "waiting for the broker" if is_outage(error) else "no connection, retrying"
                     )
@@ -302,8 +331,10 @@ class ReconnectingConnection:
                 waiting.set_result(connection)
 
     def _delay_next(self, connection: BrokerConnection) -> None:
-        """Keep short-lived connections from following each other in a tight loop. After a useful
-        one the delay is short; after others it grows each time."""
+        """Set the delay before the next connection, so that reconnecting is never a tight loop.
+
+        The back-off starts anew if `connection` was useful or lasted long. Otherwise it grows.
+        """
         lasted = self._loop.time() - connection.opened_at
         if connection.useful or lasted > limits.RECONNECT_BACKOFF_MAX:
             self._backoff.reset()

@@ -12,7 +12,7 @@ from ciphermq.errors import Unavailable
 T = TypeVar("T")
 
 _LAST_ANSWER: Final = 1.0
-"""Seconds beyond the timeout for the answer to the last attempt, which is made at its end."""
+"""How many seconds past the timeout to wait for the last attempt, which starts at the timeout."""
 
 
 async def while_unavailable(attempt: Callable[[], Awaitable[T]], timeout: float) -> T:  # noqa: ASYNC109  (it raises the refusal, which a caller's timeout can't)

@@ -1,4 +1,4 @@
-"""A connection for a few requests on CRLs and renewals, one at a time. It carries no messages."""
+"""A short-lived connection for CRL and renewal requests, one at a time. It carries no messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ciphermq.version import SOFTWARE
 
 
 class ShortConnection:
-    """Made by `short_connection`."""
+    """An open connection for one request at a time. Use `short_connection` to open one."""
 
     def __init__(self, timeout: float) -> None:
         self.transport: FrameConnection
@@ -54,7 +54,7 @@ class ShortConnection:
             ) from None
 
     def on_frame(self, frame: Frame) -> None:
-        """Take an answer, and ignore all else."""
+        """Handle the answer to the current request, or a CLOSE. Ignore all other frames."""
         if isinstance(frame, Close):
             self.on_lost(refusal(frame.code, frame.reason) if frame.code else None)
         elif self._answer is None or self._answer.done():
@@ -69,7 +69,8 @@ class ShortConnection:
         self._error = self._error or error or ConnectionLost("the broker closed the connection")
         if self._answer is not None and not self._answer.done():
             self._answer.set_exception(self._error)
-            self._answer.exception()  # retrieved: the caller may have gone
+            # Retrieve the exception, or asyncio logs it if the caller has stopped waiting.
+            self._answer.exception()
 
 
 @asynccontextmanager
@@ -82,7 +83,7 @@ async def short_connection(
     options: LinkOptions | None,
     timeout: float,  # noqa: ASYNC109 - of each request
 ) -> AsyncIterator[ShortConnection]:
-    """Connect to a broker that `verifier` has not revoked, even by an expired CRL.
+    """Connect to the broker, and check that no CRL of `verifier` revokes it, even an expired CRL.
 
     Raises as `dial` does, or `CertificateError`.
     """

@@ -1,11 +1,11 @@
-"""Gives a broker that has lost its data what it had from this client.
+"""Repeats a client's registration and declarations when the broker has lost its data.
 
 A HELLO has the id of the broker's store. When that changes, the client registers its key record
 again and repeats its declarations, before its senders and receivers get the connection. What the
 broker can't take yet, such as a binding to another client's exchange, is retried in the background.
 
-The id is the broker's word, so nothing is forgotten because of it: no pin, version, CRL number or
-audit head. A hostile broker that claims a loss gets again what the client has sent it before.
+The client can't verify the id, so a change never makes it forget a pin, a version, a CRL number or
+an audit head. A hostile broker that claims a loss only gets what the client has sent it before.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _log = get_logger("client.connection")
 
 
 class Declaration(NamedTuple):
-    """What a request has made or changed."""
+    """Identifies a declaration: the kind of request, and the names that it applies to."""
 
     kind: type[frames.Request]
     queue: str | None = None
@@ -47,7 +47,7 @@ class Declaration(NamedTuple):
     routing_key: str | None = None
 
     def has(self, names: dict[str, str]) -> bool:
-        """Whether its members have these values."""
+        """Return whether each field in `names` has the value given there."""
         return all(getattr(self, member) == name for member, name in names.items())
 
 
@@ -69,7 +69,7 @@ class StoreChanges:
         self.has_registered = False
         """Whether this client has registered its key record."""
         self._made: dict[Declaration, dict[str, Any]] = {}
-        """The members of each request, in the order in which they succeeded."""
+        """The arguments of each successful declaration, oldest first."""
         self._pending: dict[Declaration, None] = {}
         self._retrying: asyncio.Task[None] | None = None
         self._removing: list[dict[str, str]] = []
@@ -92,7 +92,10 @@ class StoreChanges:
 
     @contextmanager
     def removing(self, **names: str) -> Iterator[None]:
-        """Wrap a DELETE or an UNBIND. What has these names is forgotten, unless it is refused."""
+        """Wrap a DELETE or UNBIND request, and forget the declarations that match `names`.
+
+        They stay remembered if the broker refuses the request for another reason than `NotFound`.
+        """
         stays = False
         self._removing.append(names)
         try:
@@ -118,10 +121,14 @@ class StoreChanges:
     # --- a new connection -----------------------------------------------------------------------
 
     async def compare(self, connection: BrokerConnection) -> None:
-        """Act on a new connection's HELLO. Raises a `TransportError` if the connection fails."""
+        """Check the store id in a new connection's HELLO, and declare again if data was lost.
+
+        Raises a `TransportError` if the connection fails.
+        """
         hello = connection.hello
         former = self._store_id
-        # What follows a "+" tells relays of lost messages. The broker still has the declarations.
+        # The part after a "+" changes when the broker has lost only messages, which concerns
+        # relays. The broker still has the declarations then, so we ignore that part.
         self._store_id = hello.store_id[:_MAX_ID].partition("+")[0] or former
         changed = former not in ("", self._store_id)
         if changed:
@@ -135,7 +142,8 @@ class StoreChanges:
         elif hello.awaits_records and not former:
             _log.warning("the broker has lost its data: registering again")
         if hello.awaits_records or (changed and self.has_registered):
-            self._pending = {_KEY_RECORD: None} | self._pending  # first: it makes the inbox
+            # The key record goes first, because registering it creates the client's inbox.
+            self._pending = {_KEY_RECORD: None} | self._pending
         await self._repeat_pending(connection)
         if self._pending and (self._retrying is None or self._retrying.done()):
             self._retrying = asyncio.get_running_loop().create_task(
@@ -151,7 +159,8 @@ class StoreChanges:
                     await self._repeat_pending(connection)
 
     async def _repeat_pending(self, connection: BrokerConnection) -> None:
-        pending = self._pending  # a further loss replaces it
+        # If the broker loses its data again meanwhile, `self._pending` is replaced.
+        pending = self._pending
         for what in list(pending):
             try:
                 await self.repeat(connection, what)
@@ -169,14 +178,17 @@ class StoreChanges:
             pending.pop(what, None)
 
     async def repeat(self, connection: BrokerConnection, what: Declaration) -> bool:
-        """Send a request again if the client still `wants` it, and return whether it does."""
+        """Send a declaration again, unless the client has removed it. Return whether it was
+        sent.
+        """
         if what is _KEY_RECORD:
             await self._register(connection)
         elif not self.wants(what):
             return False
         else:
             if what.kind is frames.Update and not connection.hello.takes_updates:
-                raise Unavailable("this server is too old")  # it would end the connection
+                # A server that doesn't know UPDATE would close the connection.
+                raise Unavailable("this server is too old")
             await connection.request(what.kind, **self._made[what])
         return True
 

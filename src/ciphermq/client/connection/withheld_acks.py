@@ -1,10 +1,10 @@
-"""Acks that wait for the confirm of a receipt.
+"""Holds back a message's ack until the broker has confirmed the message's receipt.
 
-If a receiver died between a message's ack and its receipt, the queue would be empty, and the
-message's key would wait until the sender tries again. An unacked message is redelivered at once,
-and the duplicate gets a receipt.
+If the ack went first and the receiver died before sending the receipt, the message would be gone
+from the queue, and later messages with its key would wait until the sender resends it. An unacked
+message is instead redelivered at once, and the receiver sends a receipt for the duplicate.
 
-Only the frame waits. The consumer has settled the message and returned its credit.
+Only the ACK frame is delayed. The consumer has already settled the message and returned its credit.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ class WithheldAcks:
         return bool(self._groups)
 
     def add(self, send: Callable[[], None], until: asyncio.Future[None], timeout: float) -> None:
-        """Call `send` when `until` is done, or `timeout` seconds after its first ack came."""
+        """Call `send` when `until` is done.
+
+        The wait ends at the latest `timeout` seconds after the first `add` for the same future.
+        """
         if until not in self._groups:
             timer = until.get_loop().call_later(timeout, self._release, until)
             self._groups[until] = _Group(timer, [])
@@ -42,7 +45,7 @@ class WithheldAcks:
         self._groups[until].sends.append(send)
 
     def flush(self) -> None:
-        """Send all now, before the broker takes their messages back."""
+        """Send all withheld acks now, for example before the broker requeues their messages."""
         for until in list(self._groups):
             self._release(until)
 

@@ -6,8 +6,8 @@ The file is an armoured text with a msgpack map ``{format, kind, name, files}``:
     CIPHERMQ ENCRYPTED IDENTITY    the same, in a box that a passphrase opens
     CIPHERMQ CERTIFICATE           kind "certificate": a CA's answer; holds no secret
 
-The importer can't trust such a file. So its size is checked before it is read, its names against a
-list before any becomes a path, and each part against its own limit.
+The importer can't trust such a file. So it checks the file's size before reading it, checks each
+part's name against a list before using it as a path, and checks each part's size against a limit.
 """
 
 from __future__ import annotations
@@ -32,11 +32,13 @@ from ciphermq.errors import IdentityError, PassphraseError
 from ciphermq.protocol import ids
 
 MAX_IDENTITY_FILE: Final = 32 * limits.MIB
-"""An exported identity with keys, CRL and trust file in base64. It is read before its content can
-be verified, so it must fit in memory several times."""
+"""The maximum size of an exported identity, with its keys, CRL and trust file in base64.
+
+The file is read before it can be verified, so it must fit in memory several times.
+"""
 
 MAX_IDENTITY_PARTS: Final = 1024
-"""Files in an exported identity: about a dozen, and one for each sealing key."""
+"""The most files in an exported identity. It has about a dozen, plus one for each sealing key."""
 
 
 _FORMAT: Final = 1
@@ -76,8 +78,10 @@ _NEEDED: Final = {
 
 
 class Bundle(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of such a file. The names and sizes of its parts are checked, their content is
-    not."""
+    """The content of an exported identity, or of a CA's answer.
+
+    The names and sizes of the parts have been checked, but their content has not.
+    """
 
     kind: Literal["identity", "certificate"]
     name: str
@@ -97,11 +101,14 @@ def part_limit(name: str) -> int | None:
 
 
 def collect(directory: Path) -> dict[str, bytes]:
-    """The parts of the identity in `directory`, without lock files and other files. Those of a
-    mount are joined with its state."""
+    """Return the files of the identity in `directory` that belong in an export, by name.
+
+    For a mounted identity, the mount's files are merged with those of its state directory.
+    """
     where = IdentityDirectory(directory)
     parts = where.between_swaps(lambda: _of_mount(where)) if where.mounted else _parts(directory)
-    # Earlier releases refuse this part, so an export has it only while it revokes something more.
+    # Earlier releases refuse an export that has this part. So we include it only while the
+    # set-aside CRLs revoke a certificate that the CRLs in use don't.
     parts.pop(POSTDATED_CRL, None)
     aside = where.set_aside_crls()
     if counting := [
@@ -211,8 +218,11 @@ def unpack(text: bytes, phrase: str | None = None) -> Bundle:
 
 
 def read(path: Path) -> bytes:
-    """The text of such a file, up to its greatest size. Raises `IdentityError` also for a
-    certificate that is not PEM, such as those of Active Directory."""
+    """Read an exported identity or a CA's answer, up to one byte more than the size limit.
+
+    Raises `IdentityError` if the file can't be read, or is a certificate in another format than
+    PEM, such as Active Directory issues.
+    """
     try:
         with path.open("rb") as file:
             text = file.read(MAX_IDENTITY_FILE + 1)

@@ -10,7 +10,8 @@ directory has the same layout, and holds only what has changed::
     trust.json                  both; where they have different pins, the mount's
     sealing/, groups/           both
 
-So whoever can write only the state can't add a CA, replace a pin of the mount or undo its CRL.
+So an attacker who can write only to the state directory can't add a CA, replace one of the mount's
+pins, or undo a revocation in the mount's CRL.
 """
 
 from __future__ import annotations
@@ -53,7 +54,9 @@ _GENERATION: Final = "..data"
 """Kubernetes' symbolic link to the present files of a volume. Each file is a link through it."""
 _MEMORY_FILES: Final = Path("/proc/self/fd")
 POSTDATED_CRL: Final = "postdated-crl.pem"
-"""The file of the CRLs that are set aside, mostly for a date in the future."""
+"""The file of the set-aside CRLs: those that are stored but not in use, mostly because they are
+dated in the future.
+"""
 _FETCHED_CRL: Final = "this identity fetches the broker's when it next connects"
 _NEXT_CRL: Final = (
     "the broker sends the next one, after `ciphermq ca crl` has made it on the CA's machine"
@@ -65,8 +68,8 @@ class IdentityDirectory:
 
     Attributes:
         path: The identity's directory.
-        mounted: Whether `path` is only read, and the state is elsewhere.
-        state: The directory of all that changes: `path`, unless it is `mounted`.
+        mounted: Whether `path` is read-only, so that changes go to a separate state directory.
+        state: The directory for files that change. It is `path`, unless the identity is `mounted`.
         state_was_chosen: Whether the operator has said where the state is.
     """
 
@@ -88,10 +91,11 @@ class IdentityDirectory:
     # --- the mount ----------------------------------------------------------------------------
 
     def mounted_files(self, subdirectory: str) -> dict[str, Path]:
-        """The mount's files of `subdirectory`, by their names in it; none without a mount."""
+        """Return the mount's files in `subdirectory`, by name. Empty if there is no mount."""
         if not self.mounted:
             return {}
-        # Kubernetes makes the link for a new file only after the swap.
+        # Kubernetes creates the top-level link for a new file only after it has swapped the
+        # volume's content. So we look in the content directory itself.
         top = self.path / _GENERATION if self._generation() else self.path
         found = {each.name: each for each in sorted(top.glob(f"{subdirectory}/[!.]*"))}
         for each in sorted(top.glob(f"{subdirectory}.*")):
@@ -100,14 +104,16 @@ class IdentityDirectory:
 
     def stamps(self) -> list[tuple[str, int, int]]:
         """Values that change whenever a file of the mount does."""
-        # With Kubernetes, only one link changes.
+        # Kubernetes updates a volume by replacing a single link, so that link is enough.
         paths = [self.path / _GENERATION] if self._generation() else sorted(self.path.iterdir())
         found = [(each.name, each.stat()) for each in paths if each.exists()]
         return [(name, status.st_ino, status.st_ctime_ns) for name, status in found]
 
     def between_swaps(self, read: Callable[[], T]) -> T:
-        """The result of `read`, which is repeated if it fails while the mount is swapped: it may
-        have got an old certificate and a new key."""
+        """Call `read`, and repeat it if it fails while Kubernetes swaps the mount's files.
+
+        During a swap, `read` may get an old certificate together with a new key.
+        """
         while True:
             generation = self._generation()
             try:
@@ -134,15 +140,18 @@ class IdentityDirectory:
                 disk.make_private_directory(self.state)
 
     def check_state(self) -> None:
-        """Raise `IdentityError` if the state can't be read, or is not this user's alone."""
+        """Raise `IdentityError` if the state directory is unreadable or not private to this
+        user.
+        """
         if not self.mounted:
             return
         try:
             found = self.state.stat()
         except (FileNotFoundError, NotADirectoryError):
-            return  # nothing is read from it, and the first write reports the cause
+            # There is nothing to read. If it can't be created, the first write reports why.
+            return
         except OSError as error:
-            # It may hold pins, so it must not pass for an empty one.
+            # The directory may hold pins, so it must not be treated as empty.
             raise IdentityError(
                 f"the state directory {self.state} can't be read ({error.strerror}): give this "
                 f"user a place of its own in {STATE_VARIABLE}"
@@ -154,7 +163,7 @@ class IdentityDirectory:
                 f"to it: give this user a place of its own in {STATE_VARIABLE}"
             )
         if found.st_mode & stat.S_ISGID:
-            # Kubernetes' fsGroup makes a volume's files writable for the group at each start.
+            # Kubernetes' fsGroup makes a volume's files group-writable at each start. Undo that.
             for each in self.state.rglob("*"):
                 with suppress(OSError):
                     mode = each.lstat().st_mode
@@ -173,8 +182,10 @@ class IdentityDirectory:
 
     @contextmanager
     def locked_for_reading(self) -> Iterator[None]:
-        """Like `locked`, but a mount does without: its changes count whatever the state's disk
-        does."""
+        """Like `locked`, but a mounted identity goes on without the lock if it can't be taken.
+
+        Changes to the mount must take effect even when the state directory can't be written.
+        """
         with ExitStack() as stack:
             try:
                 stack.enter_context(self.locked())
@@ -197,7 +208,7 @@ class IdentityDirectory:
         return self._certificate(name)[1]
 
     def certificate_file(self, name: str = files.CERTIFICATE) -> Path:
-        """The file of `certificate`."""
+        """Return the path of the file from which the method `certificate` reads."""
         return self._certificate(name)[0]
 
     def _certificate(self, name: str) -> tuple[Path, x509.Certificate]:
@@ -209,7 +220,7 @@ class IdentityDirectory:
                 f"{self.path / name} is now of another client or CA, whose state is not in "
                 f"{self.state}: restart this process"
             )
-        # The mount's certificate takes the place of a damaged one.
+        # If the state directory's certificate is missing or damaged, we use the mount's.
         with suppress(IdentityError):
             renewed_file, renewed = _in_use(self.state / name)
             if (
@@ -228,8 +239,11 @@ class IdentityDirectory:
         *,
         replaces: x509.Certificate | None = None,
     ) -> None:
-        """Store a renewed certificate, which the caller has checked, and the `second` one for TLS
-        alone; with `replaces`, only if that is still the present one. Raises as `locked` does."""
+        """Store a renewed certificate, which the caller has checked.
+
+        `second` is the TLS-only certificate, if any. If `replaces` is given, nothing is stored
+        unless it is still the current certificate. Raises as `locked` does.
+        """
         with self.locked():
             if replaces is not None and self.certificate() != replaces:
                 return
@@ -243,23 +257,27 @@ class IdentityDirectory:
     # --- CRLs ---------------------------------------------------------------------------------
 
     def crls(self) -> tuple[bytes, ...]:
-        """The stored CRL to use of each CA, DER."""
+        """Return the stored CRL to use for each CA, in DER."""
         own = files.read_crls(self.path)
         return tuple(crl.der for crl in self._merged_with_state(own)) or own
 
     def _merged_with_state(self, own: tuple[bytes, ...]) -> tuple[RevocationList, ...]:
-        """A mount's CRLs `own`, merged with the state's; none where `own` alone count."""
+        """Merge the mount's CRLs, `own`, with the state directory's CRLs.
+
+        Returns an empty tuple if `own` should be used unchanged.
+        """
         stored = self._crls_of_state()
         if not stored or stored == own:
             return ()
         authorities = self._authorities()
         mounted = crl_file.signed_by(own, authorities)
         if len(mounted) < len(own):
-            return ()  # whoever uses them reports the fault
+            # No trusted CA has signed one of the mount's CRLs. The code that uses it reports that.
+            return ()
         return crl_merge.merge(crl_file.signed_by(stored, authorities), mounted, clock.now_ms())
 
     def set_aside_crls(self) -> list[RevocationList]:
-        """The stored CRLs that are set aside. Some may be older than those in use by now."""
+        """Return the CRLs that are stored but not in use. Some may be older than those in use."""
         found = []
         for path in dict.fromkeys((self.path / POSTDATED_CRL, self.state / POSTDATED_CRL)):
             found += crl_file.read(path, self._authorities()) if path.exists() else []
@@ -271,7 +289,8 @@ class IdentityDirectory:
     def store_due_crls(self) -> None:
         """Put the CRLs that were set aside into use once their date has come.
 
-        The clock may have been behind when one came, and no broker may ever send it again.
+        A CRL may have been set aside only because this machine's clock was behind, and no broker
+        may ever send it again.
         """
         if not (aside := self.set_aside_crls()):
             return
@@ -299,8 +318,8 @@ class IdentityDirectory:
     def copy_mounted_crls(self) -> None:
         """Copy the mount's newer CRLs to the state, if it can be written.
 
-        The trust file refuses older CRLs from now on, so a rollback of the mount would otherwise
-        leave this identity without one.
+        From now on, the trust file refuses older CRLs. Without the copy, rolling the mount back
+        would leave this identity with no usable CRL.
         """
         if self.mounted and self.crls() != self._crls_of_state():
             with suppress(IdentityError), self.locked():
@@ -311,15 +330,17 @@ class IdentityDirectory:
 
     @contextmanager
     def crl_file(self, crls: Sequence[bytes] | None = None) -> Iterator[Path]:
-        """A file with `crls`, by default the newest stored ones: OpenSSL reads CRLs only from a
-        file."""
+        """Yield the path of a file that contains `crls`, by default the newest stored CRLs.
+
+        OpenSSL can read CRLs only from a file.
+        """
         wanted = self.crls() if crls is None else crls
         if set(wanted) == set(files.read_crls(self.path)):
             yield self.path / files.CRL
         elif set(wanted) == set(self._crls_of_state()):
             yield self.state / files.CRL
         elif hasattr(os, "memfd_create") and _MEMORY_FILES.is_dir():
-            # A container may have no directory at all that can be written.
+            # A container may have no writable directory at all, so we use a file in memory.
             with os.fdopen(os.memfd_create(files.CRL), "wb") as memory:
                 memory.write(_crl_text(wanted))
                 memory.flush()
@@ -333,7 +354,7 @@ class IdentityDirectory:
     # --- health -------------------------------------------------------------------------------
 
     def revocation(self) -> CertificateError | None:
-        """The error for a revoked certificate of this identity, by its CRLs; None: none is revoked.
+        """Return an error if the identity's CRLs revoke one of its own certificates, or else None.
 
         CRLs that none of its CAs signed are ignored.
         """
@@ -368,7 +389,7 @@ class IdentityDirectory:
     ) -> list[str]:
         """Warnings for the owner: what expires soon, has expired, or is missing.
 
-        `connecting`: leave out what self-renewal may replace in a moment.
+        With `connecting`, leave out the warnings that self-renewal may resolve in a moment.
         """
         authorities, own = self._authorities(), self.certificate_warnings(now_ms)
         found = [dates.certificate_warning(one, "the CA", now_ms) for one in authorities]
@@ -386,7 +407,10 @@ class IdentityDirectory:
         return [*own, *filter(None, found)]
 
     def moved_keys_warning(self) -> str | None:
-        """For an identity with a schedule, a warning that its sealing keys are not found."""
+        """Return a warning if the sealing keys are missing, or else None.
+
+        This is meant for an identity with a rotation schedule.
+        """
         if (self.state / files.SEALING).exists() or self.mounted_files(files.SEALING):
             return None
         return (
@@ -415,17 +439,18 @@ class IdentityDirectory:
 
 
 def store_crl(path: Path, crl: RevocationList, trust: TrustFile | None = None) -> bool:
-    """Put a verified CRL that is in use, or the CA's newest, into the directory `path`, whose lock
-    the caller holds.
+    """Store a verified CRL in the directory `path`. The caller holds the directory's lock.
 
-    Returns False if a newer CRL stays there. Raises `RevocationListStale` if `crl` is older than
-    one that `trust` has seen, by default the trust file in `path`.
+    `crl` must be in use already, or be the CA's newest.
+
+    Returns False if the directory already has a newer CRL. Raises `RevocationListStale` if `crl` is
+    older than one that `trust` has seen. By default, `trust` is the trust file in `path`.
     """
     return _store(path, crl, trust or TrustFile(path / files.TRUST), [crl], clock.now_ms())
 
 
 def import_crl(path: Path, crl: RevocationList, now_ms: int) -> None:
-    """Like `store_crl`, for a CRL that has just arrived: it may be set aside for its dates."""
+    """Like `store_crl`, for a CRL that isn't in use yet, and may be set aside for its dates."""
     _store(path, crl, TrustFile(path / files.TRUST), [], now_ms)
 
 
@@ -441,8 +466,9 @@ def _store(
     _set_aside(path, merged.set_aside)
     if merged.der != crl.der and any(merged.der == each.der for each in stored):
         return False
-    # In this order: with the number alone, every later start would refuse the CRL on disk as
-    # rolled back. A start notes a missing number.
+    # Write the CRL before noting its number. If we crashed with only the number stored, every later
+    # start would refuse the CRL on disk as a rollback. A missing number is harmless: the next start
+    # notes it.
     files.write_crls(path, merged)
     trust.note_crl(merged)
     return True
@@ -464,7 +490,7 @@ def _is_mount(path: Path) -> bool:
     """Whether `path` can't be written, or is laid out for a mount."""
     return (
         not os.access(path, os.W_OK)
-        or not path.stat().st_mode & stat.S_IWUSR  # root could write all the same
+        or not path.stat().st_mode & stat.S_IWUSR  # for root, `os.access` ignores the mode
         or (path / _GENERATION).is_symlink()
         or any(path.glob(f"{files.SEALING}.*.key"))
     )
@@ -479,8 +505,11 @@ def _default_state_home() -> Path:
 
 
 def state_name(certificate: x509.Certificate) -> str:
-    """The name of the state directory: the same after renewals and new keys, and another for each
-    client of each CA. The hash has the client's name too, for file systems that ignore case."""
+    """Return the name of the identity's state directory.
+
+    The name differs for each client of each CA, and survives renewals and new keys. The hash covers
+    the client's name too, because some file systems ignore case.
+    """
     name = names.client_id_of(certificate)
     issuer_key = b""
     with suppress(x509.ExtensionNotFound):
@@ -496,8 +525,11 @@ def _in_use(path: Path) -> tuple[Path, x509.Certificate]:
 
 
 def _rank(certificate: x509.Certificate) -> tuple[bool, bool, int, int]:
-    """Ranks the certificates of one key: valid before expired, which can still ask for its renewal,
-    before not yet valid. Then the newer one counts."""
+    """Return a sort key that ranks the certificates of one key, the best highest.
+
+    A valid certificate is best. Next is an expired one, which can still request its renewal, and
+    last is one that is not valid yet. Among equals, the newer certificate wins.
+    """
     (begin_ms, end_ms), now_ms = dates.validity_ms(certificate), clock.now_ms()
     return begin_ms <= now_ms, end_ms >= now_ms, begin_ms, end_ms
 

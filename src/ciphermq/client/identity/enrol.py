@@ -1,4 +1,4 @@
-"""Creates, moves and renews identities: beside the CA, or on their own machine by a request.
+"""Creates, moves and renews identities, either on the CA's machine or through a signing request.
 
 Private keys leave the machine that made them only in an export. Neither a request nor the
 CA's answer holds a secret.
@@ -54,8 +54,9 @@ if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.pin import Pin
 
 KEY_CURVE: Final = ec.SECP256R1()
-"""The curve of clients and servers. P-384 takes eight times as long, and each batch is signed and
-verified; the CA signs rarely and has P-384."""
+"""The curve of clients' and servers' certificate keys. Every batch is signed and verified, and
+P-384 takes eight times as long. The CA signs rarely, so it uses P-384.
+"""
 
 
 def create(
@@ -114,8 +115,8 @@ def request(
 ) -> bytes:
     """Make the identity `name` in the new directory `path`, without its certificate.
 
-    Returns the request (PEM) for the CA to sign: two of them where `plan` puts the first
-    one's key on a token. Raises `FileExistsError`.
+    Returns the request (PEM) for the CA to sign. If `plan` puts the certificate's key on a token, a
+    second request for a TLS-only certificate follows it. Raises `FileExistsError`.
     """
     suite = suite or fips.default_suite()
     settings = IdentitySettings(names.check_issuable(name), "", "", suite.name)
@@ -146,18 +147,22 @@ def request_again(path: Path, passphrase: str | None, pin: Pin | None = None) ->
         key = keyfile.read_key(path / files.KEY, secret)
     text = certificate_request(settings.name, key, tls_key)
     disk.write_file(path / files.REQUEST, text, mode=disk.PUBLIC, replace=True)
-    (path / files.NEXT_KEY).unlink(missing_ok=True)  # of a request that this one replaces
+    # An earlier request for a new key may have left this file. That request is now replaced.
+    (path / files.NEXT_KEY).unlink(missing_ok=True)
     return text
 
 
 def request_with_new_key(path: Path, passphrase: str | None) -> bytes:
-    """A request for another key of the identity in `path`, which keeps its present one until
-    `install_certificate` gets the answer. Raises as `renew_with_new_key` does."""
+    """Return a certificate request for a new key of the identity in `path`.
+
+    The identity uses its current key until `install_certificate` installs the CA's answer. Raises
+    as `renew_with_new_key` does.
+    """
     settings = IdentitySettings.read(path)
     secret = _secret_for_new_key(path, settings, passphrase)
     key = keyfile.new_key(KEY_CURVE)
     text = certificate_request(settings.name, key, None)
-    # Without a certificate, nothing uses the present key.
+    # If there is no certificate yet, nothing uses the current key, so we can overwrite it.
     used = (path / files.CERTIFICATE).exists()
     if used:
         _rotate_sealing_key(path, settings, secret)
@@ -174,10 +179,10 @@ def answer(
     second: x509.Certificate | None = None,
     rotation: RotationSettings | None = None,
 ) -> bytes:
-    """The CA's answer to a request or a renewal: everything but secrets.
+    """Return the CA's answer to a request or a renewal: the identity's public files in one bundle.
 
-    `second`: the certificate for TLS alone, where there is one. `rotation`: the key schedule that a
-    new identity takes with its first certificate.
+    `second` is the TLS-only certificate, if any. `rotation` is the key schedule that a new identity
+    adopts with its first certificate.
     """
     name = names.client_id_of(certificate)
     settings = IdentitySettings(name, url, server_name, rotation=rotation)
@@ -186,7 +191,9 @@ def answer(
 
 
 def renew(path: Path, *, authority: Authority, now_ms: int) -> RenewedCertificates:
-    """A new certificate for the key of the identity in `path`, or for both of its keys."""
+    """Renew the certificate of the identity in `path`, and its TLS-only certificate if it
+    has one.
+    """
     name = IdentitySettings.read(path).name
     certificate = authority.issue_client(name, _own_public_key(path), now_ms=now_ms)
     second = None
@@ -198,8 +205,9 @@ def renew(path: Path, *, authority: Authority, now_ms: int) -> RenewedCertificat
 
 
 def renew_elsewhere(name: str, *, authority: Authority, now_ms: int) -> RenewedCertificates:
-    """A new certificate for the client `name`, whose keys are on another machine; two where it also
-    has a valid one for TLS alone.
+    """Renew the certificate of the client `name`, whose keys are on another machine.
+
+    If the client has a valid TLS-only certificate, that is renewed too.
 
     Raises `AuthorityError` when the CA never certified that name.
     """
@@ -232,23 +240,23 @@ def renew_with_new_key(
     name = settings.name
     secret = _secret_for_new_key(path, settings, passphrase)
     key = keyfile.new_key(KEY_CURVE)
-    # First, since it fails if the sealing keys were moved to a mount's state directory. Once the CA
-    # has certified another key, it no longer renews the one in use.
+    # Rotate the sealing key first, because that fails if the sealing keys were moved to a mount's
+    # state directory. Failing later would be worse: once the CA has certified a new key, it no
+    # longer renews the key in use.
     _rotate_sealing_key(path, settings, secret)
     certificate = authority.issue_client(name, key.public_key(), now_ms=now_ms, replace=True)
     disk.remove_temporaries(path, files.KEY)
-    # After a crash between the two writes, key and certificate don't fit, and loading reports it;
-    # the same command again repairs it.
+    # After a crash between these two writes, the key doesn't match the certificate. Loading the
+    # identity reports that, and running the same command again repairs it.
     keyfile.write_key(path / files.KEY, key, secret, replace=True)
     _write_public(path, authority, certificate)
     return RenewedCertificates(certificate)
 
 
 def _rotate_sealing_key(path: Path, settings: IdentitySettings, secret: bytes | None) -> None:
-    """Make a new sealing key, too: whoever has stolen the certificate's key may have the present
-    one.
+    """Make a new sealing key, because a thief of the certificate's key may have the current one.
 
-    Nobody can take one that is on a token.
+    An identity with a token keeps its sealing key, because a key on a token can't be copied.
     """
     suite = Suite.P256 if fips.active() else Suite[settings.suite]
     if settings.rotation is not None:
@@ -260,7 +268,10 @@ def _rotate_sealing_key(path: Path, settings: IdentitySettings, secret: bytes | 
 def _secret_for_new_key(
     path: Path, settings: IdentitySettings, passphrase: str | None
 ) -> bytes | None:
-    """What encrypts the identity's key files."""
+    """Return the password that encrypts the identity's key files, or None if there is none.
+
+    Raises `UsageError` if a token holds the certificate's key or decrypts its file.
+    """
     if settings.signs_on_token or (path / files.HSM_WRAPPED).exists():
         raise UsageError(
             f"the certificate's key of {settings.name!r} is on a token: for another key, make the "
@@ -301,8 +312,9 @@ def import_identity(exported: Bundle, path: Path, now_ms: int) -> None:
 def install_certificate(
     answered: Bundle, path: Path, now_ms: int, *, dedicated: bool = False
 ) -> x509.Certificate:
-    """Install a CA's answer into the identity in `path`, which made the request. `dedicated`: also
-    set its `dedicated_issuer`.
+    """Install a CA's answer into the identity in `path`, which made the request.
+
+    With `dedicated`, also set the identity's `dedicated_issuer`.
 
     Raises `CertificateError` when it is for another name or key, or when the identity trusts
     another CA already: an answer must not be able to change that.
@@ -343,8 +355,8 @@ def install_certificate(
             settings.write(path)
         if settings.dedicated_issuer and not (path / files.CRL).exists():
             disk.write_file(path / files.CRL, b"", mode=disk.PUBLIC)  # every export has this file
-        # After a crash between these two, key and certificate don't fit, and loading reports it;
-        # importing the same file again repairs it.
+        # After a crash between replacing the key and writing the certificate, the two don't match.
+        # Loading the identity reports that, and importing the same file again repairs it.
         if new_key:
             disk.remove_temporaries(path, files.KEY)
             with suppress(FileNotFoundError):
@@ -392,11 +404,11 @@ class RenewedCertificates(NamedTuple):
 
 
 class _Made(NamedTuple):
-    """A new identity's keys."""
+    """The settings and keys of a newly created identity."""
 
     settings: IdentitySettings
     key: ec.EllipticCurvePrivateKey
-    """The certificate's."""
+    """The certificate's private key."""
     tls_key: ec.EllipticCurvePrivateKey | None
     """The key for TLS alone, if `key` is on a token."""
 
@@ -432,7 +444,7 @@ def _write_keys(
 
 
 def _own_public_key(path: Path) -> ec.EllipticCurvePublicKey:
-    """The certificate key's public half, which needs no passphrase."""
+    """Return the public key of the identity's certificate or request. This needs no passphrase."""
     try:
         if (path / files.CERTIFICATE).exists():
             key = files.read_certificate(path).public_key()
@@ -472,7 +484,8 @@ def _check_certificate(
     try:
         verifier.check_signer([certificate.public_bytes(Encoding.DER)], start_ms, now_ms)
     except RevocationListStale:
-        pass  # there is no CRL yet: each use checks the revocation
+        # This verifier has no CRL. Revocation is checked whenever the certificate is used.
+        pass
     except SenderMayNotSign as error:
         raise CertificateError(
             f"{error}. If its CA, such as cert-manager's, issues for this queue only, use "
@@ -502,7 +515,8 @@ def _write_certificate(
     for name, each in ((files.TLS_CERTIFICATE, second), (files.CERTIFICATE, certificate)):
         if each is not None:
             certificate_file.replace(path / name, each)
-    if not (path / files.NEXT_KEY).exists():  # otherwise the answer to the request still comes
+    if not (path / files.NEXT_KEY).exists():
+        # No request for a new key awaits its answer, so the request file is no longer needed.
         (path / files.REQUEST).unlink(missing_ok=True)
 
 
@@ -541,7 +555,7 @@ def certificate_request(
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject)
     if tls_key is None:
         return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
-    # The signing key vouches for the other one.
+    # The first request names the TLS key, so the signing key's signature vouches for that key.
     named = key_digest(tls_key.public_key()).encode()
     first = builder.add_attribute(names.COMPANION, named).sign(key, hashes.SHA256())
     second = builder.sign(tls_key, hashes.SHA256())
@@ -557,7 +571,8 @@ def _checked_companion(
     """Return the answer's TLS-only certificate, after checking its usage and that it is for our
     key.
 
-    None when none is needed. Raises `CertificateError` if a needed one is missing.
+    Returns None if the identity needs no such certificate. Raises `CertificateError` if it needs
+    one and the answer has none.
     """
     if not settings.signs_on_token:
         return None
@@ -584,7 +599,9 @@ def _checked_companion(
 
 
 def _tls_public_key(path: Path) -> object:
-    """The public key for TLS, from a file without secrets."""
+    """Return the public key of the TLS-only certificate or its request. This needs no
+    passphrase.
+    """
     try:
         if (path / files.TLS_CERTIFICATE).exists():
             return files.read_certificate(path, files.TLS_CERTIFICATE).public_key()

@@ -65,7 +65,7 @@ TRUST: Final = "trust.json"
 AUDIT_HEADS: Final = "audit-heads.json"
 REQUEST: Final = "request.pem"
 NEXT_KEY: Final = "next-key.pem"
-"""The key of a request for another key, until its certificate comes."""
+"""The new private key of a pending certificate request. It is kept here until the CA answers."""
 PURPOSE: Final = "CipherMQ identity key"
 ANOTHER_KEY: Final = (
     "it needs a new key, with `ciphermq identity renew {0} --new-key` on the CA's machine, or "
@@ -76,8 +76,9 @@ LOCK: Final = ".lock"
 _FIRST_KEYS: Final = ("name", "url", "server_name", "suite")
 
 MAX_RETENTION_DAYS: Final = 1000  # limit
-"""The longest retention of a rotation schedule, in days. A group's record must hold a former key
-for each of them."""
+"""The longest retention of a rotation schedule, in days. A group's record must have room for one
+former key for each day.
+"""
 
 FILES: Final = "files"
 PKCS11: Final = "pkcs11"
@@ -88,14 +89,18 @@ class V1IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     which anybody can forge, and how its 1.x peers seal them."""
 
     dialect: str
-    """A `SessionSeal`. There is no default: the two can't read each other."""
+    """A `SessionSeal` value. There is no default, because the two dialects are incompatible."""
     enabled: bool = False
-    """Whether such messages are opened; otherwise they are dead-lettered."""
+    """Whether 1.x messages are opened. Otherwise they are dead-lettered."""
     cipher: str = PayloadCipher.CHACHA20_POLY1305.value
     separate_tag: bool = False
-    """Whether messages sealed here have their tag in a member of its own, as 1.4.0 expects."""
+    """Whether outgoing messages carry the authentication tag in a separate field, as 1.4.0
+    expects.
+    """
     keys: str = V1
-    """The key's directory, relative to the identity's; only the default one is exported."""
+    """The directory of the 1.x key, relative to the identity's directory. An export includes the
+    key only if it is in the default directory.
+    """
 
 
 class TokenSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -105,13 +110,15 @@ class TokenSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The path of its PKCS#11 module (a shared object)."""
     label: str = ""
     serial: str = ""
-    """Which token: label or serial is enough."""
+    """The token's serial number. Either this or `label` is enough to identify the token."""
     pin: str = PROMPT
-    """The source of its PIN: ``env:NAME``, ``file:PATH`` (relative to the identity's directory), or
-    ``prompt``, which $CIPHERMQ_PIN answers too."""
+    """Where the PIN comes from: ``env:NAME``, ``file:PATH`` (relative to the identity's directory),
+    or ``prompt``. With ``prompt``, $CIPHERMQ_PIN is used if it is set.
+    """
     signing_key: str = ""
-    """The id of the certificate's key on the token, in hexadecimal; empty: that key is in
-    ``key.pem``."""
+    """The id of the certificate's key on the token, in hexadecimal, or empty if that key is in
+    ``key.pem``.
+    """
 
     @property
     def signing_id(self) -> bytes | None:
@@ -124,8 +131,10 @@ class TokenSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RotationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``[rotation]`` in ``identity.toml``: sealing keys rotate and are deleted by themselves. A
-    key's age counts from the beginning of its period."""
+    """``[rotation]`` in ``identity.toml``: the schedule for replacing and deleting sealing keys.
+
+    A key's age counts from the beginning of the period in which it is used.
+    """
 
     every_days: int = 7
     """How long a key is used."""
@@ -134,7 +143,9 @@ class RotationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     retention_days: int = 30
     """The age at which a key is deleted."""
     max_retention_days: int | None = None
-    """The age at which a key is deleted although messages wait; None: three retentions."""
+    """The age at which a key is deleted even if waiting messages need it. None means three times
+    `retention_days`.
+    """
 
     def __post_init__(self) -> None:
         longest = limits.MAX_KEY_RECORD_LIFETIME // limits.DAY - 1
@@ -179,14 +190,17 @@ _SECTIONS: Final[dict[str, type[msgspec.Struct]]] = {
 
 
 class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``identity.toml``. A setting with a default is written only if it has another value; one that
-    is a struct becomes a section. The file may come from others, so it names no command."""
+    """The content of ``identity.toml``.
+
+    Optional settings are written only if they differ from their defaults, and a struct becomes a
+    section. The file may come from an untrusted source, so no setting names a command to run.
+    """
 
     name: str
     url: str
     """The broker's address, ``cmq://host:port``; empty until the certificate is here."""
     server_name: str = ""
-    """The name that the broker's certificate must have; empty: the host in `url`."""
+    """The name that the broker's certificate must have, or empty for the host in `url`."""
     suite: str = DEFAULT_SUITE.name
     custody: str = FILES
     """Where new sealing keys are stored: ``files``, or ``pkcs11``, the hardware token of
@@ -196,12 +210,15 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     one_x: V1IdentitySettings | None = None
     rotation: RotationSettings | None = None
     crl_number_in_batches: bool | None = None
-    """Whether each batch carries the number of this identity's CRL; None: as the CRL says."""
+    """Whether each batch carries the number of this identity's CRL, or None to let the CRL
+    decide.
+    """
     numbering: bool | None = None
-    """Whether messages are numbered, so that receivers notice gaps; None: as the CA says."""
+    """Whether messages are numbered so that receivers notice gaps, or None to let the CA decide."""
     dedicated_issuer: bool = False
-    """Whether its CAs issue for this queue only: then every client's certificate may sign, no CRL
-    is needed, and a client's certificate key may change."""
+    """Whether the identity's CAs issue certificates only for this message queue. If so, every
+    client certificate may sign, no CRL is needed, and a client's certificate key may change.
+    """
 
     @property
     def signs_on_token(self) -> bool:
@@ -224,9 +241,12 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def read(cls, directory: Path, schedule: Mapping[str, int] | None = None) -> IdentitySettings:
-        """Raises `IdentityNotFound` when there is no identity, `ConfigError` for a bad value.
+        """Read the settings of the identity in `directory`.
 
-        `schedule`: values for ``[rotation]`` that replace the file's before they are checked.
+        Raises `IdentityNotFound` if there is no identity, and `ConfigError` for a bad value.
+
+        The values in `schedule` replace the file's values in ``[rotation]`` before they are
+        checked.
         """
         path = directory / SETTINGS
         try:
@@ -243,7 +263,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def parse(
         cls, content: bytes, where: str, schedule: Mapping[str, int] | None = None
     ) -> IdentitySettings:
-        """Raises `ConfigError`, which names `where`."""
+        """Parse and check the settings. Raises `ConfigError`, whose message begins with `where`."""
         try:
             values = tomllib.loads(textfile.decode(content))
             _check_names(values)
@@ -256,7 +276,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         except (ValueError, RecursionError, msgspec.ValidationError) as error:
             raise ConfigError(f"{where}: {error}") from error
         for key in ("url", "server_name"):
-            # They are displayed, and may come from an untrusted file.
+            # These values are displayed, and an untrusted file could put terminal codes in them.
             if not (value := getattr(settings, key)).isprintable():
                 raise ConfigError(f"{where}: {key} = {value!r} has control characters")
         if not ids.is_client_id(settings.name):
@@ -272,9 +292,10 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return settings
 
     def _values(self) -> dict[str, Any]:
-        """The values that a file must have."""
+        """Return the settings that must be written to the file."""
         values: dict[str, Any] = msgspec.to_builtins(self)
-        # Older versions refuse a key that they don't know, so later keys appear only when used.
+        # Older releases refuse a setting that they don't know. So a setting that was added later is
+        # written only if it differs from its default.
         for field in msgspec.structs.fields(self):
             if field.name not in _FIRST_KEYS and getattr(self, field.name) == field.default:
                 del values[field.name]
@@ -288,8 +309,11 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return settings_text.edited(text, msgspec.to_builtins(self), self._values()).encode()
 
     def write(self, directory: Path) -> None:
-        """Write ``identity.toml``. An old one keeps its comments, unless it has forms of TOML that
-        `settings_text` doesn't edit."""
+        """Write ``identity.toml``.
+
+        An existing file keeps its comments, unless it uses TOML syntax that `settings_text` can't
+        edit.
+        """
         path, content = directory / SETTINGS, self.to_toml()
         with suppress(OSError, UnicodeDecodeError, ConfigError):
             edited = self._edited(textfile.decode(textfile.read_config(path)))
@@ -306,7 +330,7 @@ def _check_names(values: dict[str, Any]) -> None:
             raise ValueError(f"{key} must be below a line [rotation]")
         if key not in known:
             raise ValueError(f"there is no setting or section {key!r:.40}, only {', '.join(known)}")
-    # A line that is appended to the file ends up in its last section.
+    # A top-level setting that a user appends to the file ends up in the file's last section.
     for name, section in _SECTIONS.items():
         for key in values[name] if isinstance(values.get(name), dict) else ():
             if key in known and key not in section.__struct_fields__:
@@ -417,7 +441,9 @@ def read_crls(directory: Path, name: str = CRL) -> tuple[bytes, ...]:
 
 
 def crls_of(directory: Path, authority: x509.Certificate) -> list[RevocationList]:
-    """That CA's CRLs in ``crl.pem``; none if the file is damaged."""
+    """Return the CRLs in ``crl.pem`` that `authority` has signed, or none if the file is
+    damaged.
+    """
     with suppress(IdentityError):
         return crl_file.signed_by(read_crls(directory), [authority])
     return []

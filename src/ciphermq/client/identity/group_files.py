@@ -1,9 +1,9 @@
 """The groups that an identity owns: the newest record of each, in the identity's directory.
 
-The owner changes a group by making the next record from the newest. The owner stores that record
-here, so that a broker can't serve it an older one to start from, and a broker that has lost it gets
-it again. The records hold no secret in the clear: the owner is a member, and opens them as members
-do.
+The owner changes a group by deriving the next record from the newest one. The owner stores that
+record here, so that a broker can't make it start from an older record, and so that it can register
+the record again if the broker loses it. The records hold no secret in the clear: the owner is a
+member, and decrypts them like any other member.
 """
 
 from __future__ import annotations
@@ -25,8 +25,11 @@ _GROUP_LABEL: Final = "CIPHERMQ GROUP RECORD"
 
 
 class GroupFiles:
-    """The records in `directory`, which exists once there is one, and those among the `mounted`
-    files of a read-only identity."""
+    """The records of the groups that `owner` owns.
+
+    They are in `directory`, which is created with the first record, and among the `mounted` files
+    of a read-only identity.
+    """
 
     def __init__(
         self, directory: Path, owner: str, mounted: Callable[[], Mapping[str, Path]] = dict
@@ -91,7 +94,8 @@ class GroupFiles:
         """Remove the record of `group`. No error when there is none."""
         path = self._path(group)
         with disk.writing(self._directory):
-            # Without this copy, the mount's record would bring the group back.
+            # The mount's record can't be deleted, and would bring the group back. So we store a
+            # copy of the last record as a marker that the group was removed.
             if path.name in self._mounted() and (last := self.read(group)) is not None:
                 disk.make_private_directory(self._directory)
                 text = armour(_GROUP_LABEL, last)
@@ -103,7 +107,7 @@ class GroupFiles:
 
 
 def _newer(first: bytes | None, second: bytes | None) -> bytes | None:
-    """The record with the higher version; of equal ones the first."""
+    """Return the record with the higher version, or `first` if the versions are equal."""
     if first is None or second is None:
         return first or second
     return max(first, second, key=lambda data: grouprecord.parse(data).record.version)

@@ -64,8 +64,10 @@ _log = get_logger("client")
 
 
 def read_secret(path: Path, passphrase: str | None, token: Token | None) -> bytes | None:
-    """The secret that opens the key files of the identity in `path`: from `passphrase`, or
-    unwrapped by `token`; None when they are not encrypted. Raises as `Identity.load` does."""
+    """Return the secret that opens the identity's key files, or None if they aren't encrypted.
+
+    The secret is decrypted with `passphrase` or by `token`. Raises as `Identity.load` does.
+    """
     if (path / files.HSM_WRAPPED).exists():
         from ciphermq.client.identity import tokens
 
@@ -88,7 +90,7 @@ class Identity:
     Attributes:
         name: The client id.
         certificate: The client's certificate.
-        state: The directory of all that changes: `path`, or the state directory.
+        state: The directory for files that change: either `path` or the state directory.
 
     Raises:
         IdentityError: A file is missing or unusable.
@@ -100,7 +102,8 @@ class Identity:
         self.settings = IdentitySettings.read(path)
         self.directory = IdentityDirectory(path)
         self.state = self.directory.state
-        with suppress(IdentityNotWritten):  # `warnings` reports it, and some uses need no state
+        with suppress(IdentityNotWritten):
+            # Some uses need no state directory, and `warnings` reports the failure.
             self.directory.make_state()
         self.trust = self.directory.trust()
         self.trust.follows_keys = self.settings.dedicated_issuer
@@ -114,7 +117,7 @@ class Identity:
         self.signer = self._signer(self.certificate, secret, token)
         on_token = self.settings.custody == files.PKCS11
         self.scheduled_keys: ScheduledKeys | None = None
-        """`keys`, if they have a rotation schedule."""
+        """The same object as `keys` if the identity has a rotation schedule, or else None."""
         if (rotation := self.settings.rotation) is not None:
             from ciphermq.client.identity import scheduled_keys
 
@@ -130,17 +133,21 @@ class Identity:
         )
         mounted_groups = partial(self.directory.mounted_files, files.GROUPS)
         self.groups = GroupFiles(self.state / files.GROUPS, self.name, mounted_groups)
-        """The records of the groups that it owns."""
+        """The records of the groups that this identity owns."""
         self.v1 = load_v1_reader(path, self.settings.one_x, self.keyring)
-        """Opens messages of CipherMQ 1.x; None: the identity accepts none."""
+        """The reader for messages of CipherMQ 1.x, or None if the identity doesn't accept them."""
         self.told = False
         """Whether the user has seen `warnings` already."""
         self.key_commands: dict[str, str] = {}
-        """The command that has given its passphrase, if any, by the name of its variable."""
+        """The command that supplied the identity's passphrase, if any, keyed by the name of the
+        environment variable that holds the command.
+        """
         self._secret = secret
         self._token = token
         self._outdated: tuple[tuple[bytes, ...], set[bytes]] | None = None
-        """The CAs and CRLs on disk, while a newer CRL is in use that could not be stored."""
+        """The outdated CAs and CRLs that are on disk because a newer CRL could not be stored, or
+        None if the disk is up to date.
+        """
 
     @classmethod
     def load(
@@ -193,7 +200,7 @@ class Identity:
 
     @property
     def server_name(self) -> str | None:
-        """The name that the broker's certificate must have; None: the host in `url`."""
+        """The name that the broker's certificate must have, or None for the host in `url`."""
         return self.settings.server_name or None
 
     @property
@@ -245,7 +252,8 @@ class Identity:
         """Merge the stored CRLs that are set aside; return whether anything has changed."""
         changed = verifier.merge(self.directory.set_aside_crls(), clock.now_ms())
         if changed and {crl.der for crl in verifier.revocation_lists} != on_disk[1]:
-            self._outdated = on_disk  # one is due, and could not be stored
+            # A set-aside CRL has come into use, but could not be stored.
+            self._outdated = on_disk
         return changed
 
     def _whom_it_believes(self) -> tuple[tuple[bytes, ...], set[bytes]]:
@@ -255,8 +263,8 @@ class Identity:
     def refresh(self) -> bool:
         """Reload the certificate, its key, the CAs and the CRLs, if they have changed on disk.
 
-        A mount's sealing keys are reloaded too. What can't be loaded leaves the former in use. A
-        connected client does this by itself.
+        A mounted identity's sealing keys are reloaded too. If a file can't be loaded, its previous
+        content stays in use. A connected client calls this method by itself.
 
         Returns:
             Whether anything had changed.
@@ -275,7 +283,8 @@ class Identity:
                 raise CertificateError(
                     f"the certificate {self.path / files.CERTIFICATE} is not of {self.name!r}"
                 )
-            # A new certificate key comes with a new sealing key: a thief may have the present one.
+            # A new certificate key comes with a new sealing key, because a thief may have the old
+            # one. So we reload the sealing keys too.
             self.keys.reload()
             self.signer = self._signer(certificate, self._secret, self._token)
             self.certificate = certificate
@@ -287,11 +296,11 @@ class Identity:
         self.directory.store_due_crls()
         lists = {crl.der for crl in self.verifier.revocation_lists}
         if (on_disk := self._whom_it_believes()) not in ((self.ca_ders, lists), self._outdated):
-            # A process that installs a CRL writes and uses it under this lock.
+            # Read again under the lock, which is also held while a CRL is being installed.
             with self.directory.locked_for_reading():
                 authorities, _ = on_disk = self._whom_it_believes()
                 verifier = self._new_verifier(authorities)
-                # Some of those in use may not have been stored.
+                # Some of the CRLs in use may never have been stored, so we carry them over.
                 verifier.merge((), clock.now_ms(), used=self.verifier.revocation_lists)
                 self.verifier = verifier
                 self.ca_ders = authorities
@@ -334,7 +343,7 @@ class Identity:
             raise CertificateError(f"{error}: {self._renewal}") from error
         except RevocationListStale:
             pass
-        # TLS allows no clock skew, so neither does this.
+        # TLS allows no clock skew, so we check the TLS certificate's expiry without any.
         end_ms = dates.to_ms(self._tls_certificate.not_valid_after_utc)
         if now_ms > end_ms:
             raise CertificateError(
@@ -360,7 +369,8 @@ class Identity:
         if (held := self.settings.token) is not None and held.signing_id is not None:
             key_ids.append(held.signing_id)
         if key_ids:
-            self._token.check_present()  # a session remembers the keys that it has found
+            # A session caches the keys that it has found, so it would not notice a removed token.
+            self._token.check_present()
         for key_id in key_ids:
             self._token.check_private(key_id)
 
@@ -396,7 +406,8 @@ class Identity:
         offered = tuple(protocols)
 
         def make() -> ssl.SSLContext:
-            # With a full disk, the stored CRL expires while a newer one is in use.
+            # If the disk is full, the stored CRL can be older than the one in use, and may expire.
+            # So TLS gets the CRLs in use whenever they may differ from the stored ones.
             crls = self.verifier.revocation_lists
             is_joined = any(crl.set_aside for crl in crls)
             unstored = [crl.der for crl in crls] if self._outdated or is_joined else None
@@ -436,14 +447,19 @@ class Identity:
             return last
 
     def _check_seed(self) -> None:
-        """A mount can get a new certificate key without its state directory getting a new seed. A
-        dedicated issuer changes that key at each renewal."""
+        """Raise `IdentityError` if a mount has a new certificate key but still the old seed.
+
+        That can happen because the seed is in the state directory. With a dedicated issuer there is
+        no check, because the certificate key changes at each renewal.
+        """
         keys = self.scheduled_keys
         if keys is not None and self.directory.mounted and not self.settings.dedicated_issuer:
             keys.check_new_seed(self.certificate)
 
     def _still_serves(self, record: bytes, now_ms: int) -> bool:
-        """Whether this identity's `record` is valid, and of its present keys."""
+        """Return whether `record` is valid, and matches the current sealing and certificate
+        keys.
+        """
         try:
             verified = key_records.verify(
                 record, expected_client=self.name, verifier=self.verifier, now_ms=now_ms
@@ -534,8 +550,8 @@ class Identity:
     def _trust_itself(self, client: str, now_ms: int) -> None:
         """If `client` is this identity, trust its present certificate key, which may be new.
 
-        If it refused its own record, it could not distinguish a key that a sender invented from one
-        that it lost.
+        Otherwise the identity would refuse its own key record. Without that record, it can't tell a
+        key that a sender has invented from a key that it has lost.
         """
         known = self.trust.known(client) if client == self.name else None
         if known is not None and not self.trust.allows(known, self._key_sha256):
@@ -544,8 +560,8 @@ class Identity:
     def install_crl(self, der: bytes) -> bool:
         """Use and store a newer CRL.
 
-        A CRL that has expired, or is dated in the future, displaces no valid one: only its
-        revocations count. Of two CRLs with the same number, the revocations of both count.
+        A CRL that has expired or is dated in the future doesn't replace a valid CRL, but its
+        revocations apply. If two CRLs have the same number, the revocations of both apply.
 
         Args:
             der: The CRL, in DER.
@@ -560,8 +576,8 @@ class Identity:
         """
         verifier = self.verifier
         crl = RevocationList(der, verifier.authorities)
-        # In use before it is stored: a revocation must hold even if another process has stored the
-        # CRL already, or the disk is full.
+        # Use the CRL before storing it. A revocation must take effect even if another process has
+        # stored the CRL already, or the disk is full.
         newer = verifier.merge([crl], clock.now_ms())
         if der in self.crl_ders:
             return newer
@@ -574,7 +590,8 @@ class Identity:
         if newer:
             self._outdated = self._whom_it_believes()
         with self.directory.locked():
-            self.verifier.merge((), clock.now_ms(), used=[merged])  # `refresh` may have replaced it
+            # `refresh` may have replaced the verifier meanwhile, so we merge the CRL again.
+            self.verifier.merge((), clock.now_ms(), used=[merged])
             stored = store_crl(self.state, merged, self.trust)
         self._outdated = None
         return newer or stored
@@ -614,6 +631,8 @@ class Identity:
         )
 
     def _record_end(self, now_ms: int) -> int:
-        """A record must not outlive the certificate that signs it."""
+        """Return when a new key record expires. It must not outlive the certificate that
+        signs it.
+        """
         end_ms = dates.to_ms(self.certificate.not_valid_after_utc)
         return max(now_ms + 1, min(now_ms + KEY_RECORD_LIFETIME * 1000, end_ms))

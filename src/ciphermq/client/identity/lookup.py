@@ -26,14 +26,15 @@ def user_directory() -> Path:
 
 
 def find(selector: str | None, home: Path) -> Path:
-    """The directory of the identity that a user selects by a path, a name, or nothing.
+    """Return the directory of the identity that `selector` selects: a path, a name, or None.
 
-    A name is looked up in the deployment `home`, then in `user_directory`; nothing selects the only
-    identity there is. Raises `IdentityNotFound` or `UsageError`, saying where it looked.
+    A name is looked up in the deployment `home`, and then in `user_directory`. None selects the
+    only identity there is. Raises `IdentityNotFound` or `UsageError`, which say where we looked.
     """
     if selector is None:
         return _only_one(home)
-    selector = selector.rstrip("\r\n")  # from an environment file of Windows
+    # An environment file written on Windows leaves a carriage return in the value.
+    selector = selector.rstrip("\r\n")
     if selector.startswith("~"):
         selector = str(textfile.with_home(Path(selector)))
     if (Path(selector) / SETTINGS).is_file():
@@ -42,7 +43,8 @@ def find(selector: str | None, home: Path) -> Path:
         for directory in _places(selector, home):
             if (directory / SETTINGS).is_file():
                 return directory
-    else:  # its import may have been killed
+    else:
+        # An import to this path may have been killed. Remove the files that it left.
         disk.remove_abandoned(Path(selector).parent)
     looked = ", ".join(str(place) for place in [Path(selector), *_places(selector, home)])
     names = ", ".join(dict.fromkeys(path.name for path in known(home)))
@@ -69,10 +71,12 @@ def _how_to_make(selector: str, home: Path) -> str:
 def find_for_client(selector: str | None, home: Path | None) -> Path:
     """Do what `find` does, but a name may also be that of the identity in ``CIPHERMQ_IDENTITY``.
 
-    So a program that names its identity also runs in production, where that is a mounted directory.
-    `home` is the deployment that the user has named, or None for the one in the current directory.
-    Development leaves a deployment there, and ``COPY . .`` takes it to production. So the variable
-    comes before that deployment, but after one that the user has named.
+    This lets a program that names its identity also run in production, where the identity is a
+    mounted directory.
+
+    `home` is the deployment that the user has named, or None for the deployment in the current
+    directory. Development leaves a deployment there, and ``COPY . .`` carries it into production.
+    So the variable takes precedence over that deployment, but not over one that the user has named.
     """
     if home is None:
         home = Path() if Path("ca").is_dir() else Path("ciphermq")
@@ -109,7 +113,7 @@ def _from_variable(name: str | None, home: Path) -> Path | None:
 def known(home: Path) -> Iterator[Path]:
     """The directories of all identities that `find` finds by name.
 
-    Deletes the keys that a killed import has left among them.
+    Also deletes any keys that a killed import has left beside those directories.
     """
     yield from _in((home / "admin",))
     for parent in (home / "identities", user_directory()):

@@ -1,4 +1,4 @@
-"""The trust file of a read-only identity: the mount's, and that of its state directory.
+"""The trust file of a read-only identity, merged from its mount and its state directory.
 
 The operator decides what is in the mount, so its pins win. The state adds the pins of other
 clients, and higher versions and CRL numbers.
@@ -24,7 +24,9 @@ _log = get_logger("client")
 
 
 class MountedTrust(TrustFile):
-    """The trust file at `path`, over the read-only one at `mounted`, of the client `owner`."""
+    """The client `owner`'s writable trust file at `path`, merged with a read-only one,
+    `mounted`.
+    """
 
     def __init__(self, path: Path, mounted: Path, owner: str) -> None:
         super().__init__(path)
@@ -47,8 +49,12 @@ class MountedTrust(TrustFile):
             return self._change_in_memory(change, error)
 
     def _change_in_memory(self, change: Callable[[TrustContent], T], cause: Exception) -> T:
-        """Go on with known clients: refusing a newer record would not make an older one safer. A
-        new pin is refused, since each restart would let the broker choose the key again."""
+        """Apply `change` in memory only, because the state directory can't be written.
+
+        A newer record of a known client is accepted, because refusing it would not make the older
+        record safer. A new pin is refused: it would be lost at each restart, and the broker could
+        then choose the key again.
+        """
         content = self.read()
         before = self._pins(content)
         result = change(content)
@@ -80,12 +86,16 @@ class MountedTrust(TrustFile):
 
     def _read_mounted(self) -> TrustContent:
         mounted = self._mounted.read()
-        # The mount's certificate says which key the owner has; the pin may be that of a former one.
+        # The owner's key is the one in the mount's certificate. The mount's pin for the owner may
+        # be for a former key, so we ignore it.
         mounted.clients.pop(self._owner, None)
         return mounted
 
     def _write(self, content: TrustContent) -> None:
-        """Write what the mount lacks, so that a 1.x key that is removed there is gone."""
+        """Write `content` without the mount's 1.x keys, so that removing one there takes effect.
+
+        Raises `UsageError` if `content` contradicts one of the mount's pins.
+        """
         mounted = self._read_mounted()
         changed = self._conflicts(content, mounted)
         changed += [name for name, pin in mounted.one_x.items() if content.one_x.get(name) != pin]
@@ -101,7 +111,7 @@ class MountedTrust(TrustFile):
             self._unsaved = None
 
     def _pins(self, content: TrustContent) -> tuple[dict[str, tuple[str, bool]], dict[str, str]]:
-        """The pins of other clients. A group has none of its own: its owner's counts."""
+        """Return the pins of other clients, and the 1.x pins. Groups use their owner's pin."""
         pins = {
             name: (known.pin, known.by_hand)
             for name, known in content.clients.items()

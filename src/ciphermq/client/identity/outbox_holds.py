@@ -1,8 +1,9 @@
 """Records which of an identity's scheduled keys the rows of its Outboxes may need.
 
-Any process of an identity deletes keys, and most know nothing of its Outboxes. So each Outbox has a
-file in ``outboxes/`` with the day of the oldest key that it needs. A process with access to the
-Outbox moves that day forward. While none does, the keys stay until their hard limit.
+Any process of an identity may delete old keys, and most processes know nothing of the identity's
+Outboxes. So each Outbox has a file in ``outboxes/`` with the day of the oldest key that it needs. A
+process with access to the Outbox moves that day forward. If no process does, the keys are kept
+until they reach the maximum retention.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ OUTBOXES: Final = "outboxes"
 
 
 class OutboxHold(msgspec.Struct, frozen=True):
-    """The keys from `day` on are needed by the Outbox at `place`. Day 0 includes key files."""
+    """States that the Outbox at `place` needs the keys from `day` on.
+
+    Day 0 includes the key files from before the rotation schedule.
+    """
 
     place: str
     day: int
@@ -35,7 +39,7 @@ def hold_file(keys: SealingKeys, place: str) -> Path:
 
 
 def read_hold(path: Path) -> OutboxHold:
-    """Read a file. One that can't be read holds all keys."""
+    """Read a hold file. If it is unreadable, return a hold on all keys."""
     try:
         text = disk.read_private(path, limit=limits.MAX_KEY_FILE)
         return msgspec.json.decode(text, type=OutboxHold)

@@ -32,7 +32,7 @@ _MARK = b"-----BEGIN CERTIFICATE-----"
 
 
 def is_pem(text: bytes) -> bool:
-    """Whether `bundle_of` can read the file."""
+    """Return whether `text` contains a PEM certificate, and so can be passed to `bundle_of`."""
     return _MARK in text
 
 
@@ -42,9 +42,9 @@ def bundle_of(
     """Convert the files to an answer like that of ``ciphermq ca sign``, for
     `enrol.install_certificate`.
 
-    `text` and `authority` are certificates, the client's own first; `lists` CRLs, PEM
-    or DER. Raises `CertificateError` for a certificate that is no client's, or whose issuer is
-    missing.
+    `text` holds the client's certificate, followed by its chain. `authority` holds the CA's
+    certificates, and `lists` the CRLs in PEM or DER. Raises `CertificateError` if the certificate
+    is not a client's, or its issuer's certificate is missing.
     """
     own, *above = _certificates(text)
     name = names.client_id_of(own)
@@ -81,10 +81,12 @@ def make_identity(
     *,
     dedicated: bool = False,
 ) -> None:
-    """Make an identity in the new directory `path` from a certificate and its private `key`, made
-    elsewhere. `passphrase` opens that key, and is the identity's from then on.
+    """Create an identity in `path` from a certificate and a private `key` that were made elsewhere.
 
-    With a dedicated issuer, whose renewals have new keys, the identity may exist.
+    `passphrase` decrypts that key, and becomes the identity's passphrase.
+
+    The identity may exist already only if it has a dedicated issuer, which makes a new key at each
+    renewal. Its key is then replaced.
     """
     private = keyfile.read_key(key, passphrase.encode() if passphrase else None)
     certificate = x509.load_pem_x509_certificate(answered.files[layout.CERTIFICATE])
@@ -126,7 +128,8 @@ def _replace_key(
     if settings.token is not None:
         raise UsageError(f"{path} has a token, so its key can't come from a file")
     secret = keyfile.read_password(path / layout.WRAPPED, passphrase, layout.PURPOSE)
-    # As if this identity had requested the key: then all checks come before the first change.
+    # Write the files as if this identity had requested the new key. `install_certificate` then does
+    # all its checks before it replaces anything.
     request = enrol.certificate_request(settings.name, key, None)
     try:
         keyfile.write_key(path / layout.NEXT_KEY, key, secret, replace=True)

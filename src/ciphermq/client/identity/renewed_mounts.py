@@ -19,7 +19,7 @@ _CERTIFICATES: Final = (files.TLS_CERTIFICATE, files.CERTIFICATE, "server.crt")
 
 
 def directories(top: Path) -> list[Path]:
-    """`top` and its subdirectories, as far as they have a client's or a server's certificate."""
+    """Return those of `top` and its subdirectories that have a client or server certificate."""
     places = [top, *sorted(each for each in top.iterdir() if not each.name.startswith("."))]
     return list(filter(_may_have_certificate, places))
 
@@ -27,15 +27,17 @@ def directories(top: Path) -> list[Path]:
 def _may_have_certificate(directory: Path) -> bool:
     try:
         return any((directory / name).is_file() for name in _CERTIFICATES)
-    except OSError:  # `update` reports it, and the other directories are still served
+    except OSError:
+        # Keep the directory, so that `update` reports the error and the others are still updated.
         return directory.name != "lost+found"
 
 
 def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = False) -> list[Path]:
     """Replace the certificates and the CRL in `directory` with newer ones; return those files.
 
-    With `doubts_clock`, the CRL is written only for a new revocation: its dates may be wrong.
-    Keys and the certificates of other CAs are left alone. Raises `IdentityError` or `OSError`.
+    If `doubts_clock` is set, the CRL's dates may be wrong, so the CRL is written only if it has a
+    new revocation. Keys, and the certificates of other CAs, are left alone. Raises `IdentityError`
+    or `OSError`.
     """
     written = []
     with authority.newest_crl() as crl:
@@ -44,15 +46,19 @@ def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = Fals
             if newest.serial_number in crl.serials:
                 continue
             if is_later(newest, present):
-                certificate_file.replace(path, newest)  # keeps the former: our clock may be ahead
+                # This keeps the previous certificate as a fallback, in case our clock is ahead.
+                certificate_file.replace(path, newest)
                 written.append(path)
             elif dates.has_begun(newest, now_ms()) and not dates.has_begun(present, now_ms()):
-                # Either the clocks were ahead, or this one is behind. The holder's clock decides,
-                # or a broker could have an older certificate brought back by agreeing with ours.
+                # The mount's certificate is not valid yet: either it was issued while the clocks
+                # were ahead, or our clock is behind. We only add `newest` as a fallback, and let
+                # the holder's clock choose. Otherwise a broker could bring an older certificate
+                # back by confirming our wrong time.
                 written += certificate_file.set_former(path, newest)
         stored = files.read_crls(directory) if found else ()
         before = files.crls_of(directory, authority.certificate)
-        # A mount gets one CRL, so the CA's must be all that a client would use.
+        # A mount gets only one CRL. So we write the CA's CRL only if merging it with the mount's
+        # CRL would add nothing to it.
         (merged,) = crl_merge.merge([crl], before, now_ms())
         is_whole = (merged.der, merged.serials) == (crl.der, crl.serials)
         is_new = found and crl.der not in stored and is_whole

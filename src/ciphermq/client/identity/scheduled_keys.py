@@ -1,11 +1,12 @@
 """The sealing keys of an identity with ``[rotation]`` in its ``identity.toml``.
 
-They are derived from its seeds (`ciphermq.crypto.keystore.seeds`), and only the seeds are stored.
-This machine's clock chooses the current key, which changes nothing on disk: a wrong clock can't
-lose a key here. Only `delete_before` does, and `ciphermq.client.rotation.retention` decides when.
+The keys are derived from the identity's seeds (`ciphermq.crypto.keystore.seeds`), and only the
+seeds are stored. This machine's clock chooses the current key. That choice changes nothing on disk,
+so a wrong clock can't lose a key. Only `delete_before` deletes keys, and
+`ciphermq.client.rotation.retention` decides when.
 
-The first seed follows from the key that the identity had when it got its schedule. So copies that
-exist by then need only the setting.
+The first seed is derived from the key that the identity had when it got its schedule. So existing
+copies of the identity need only the new setting, and no new secret.
 """
 
 from __future__ import annotations
@@ -47,13 +48,17 @@ if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
 _MOST_DAYS: Final = limits.CA_LIFETIME // limits.DAY
-"""Keys are derived this far beyond a seed at most. A clock that says more is wrong, and would keep
-the process busy for minutes."""
+"""The most days for which keys are derived from one seed. A clock that asks for more is wrong, and
+following it would keep the process busy for minutes.
+"""
 _DAYS_AHEAD: Final = 400
-"""How far ahead a registered key is searched for: a copy whose clock was ahead by a year may have
-deleted all earlier ones."""
+"""How many days ahead to search for a registered key. A copy of the identity whose clock was a year
+ahead may have deleted all earlier keys.
+"""
 _LATE_MS: Final = 2 * 3_600_000
-"""Added to a record's life: a client notices a new period only at its next hourly check."""
+"""Extra lifetime for a key record, because a client notices a new period only at its next hourly
+check.
+"""
 _CHECK_GAP_MS: Final = 50 * 60_000
 """The least time between two checks for keys to delete; a little less than the hourly interval."""
 
@@ -63,7 +68,7 @@ _log = get_logger("client")
 class _DerivedKey(NamedTuple):
     opener: FileOpener
     made_ms: int
-    """That of its `HeldSeed`."""
+    """The `made_ms` of the `HeldSeed` from which the key was derived."""
     day: int
 
 
@@ -77,12 +82,17 @@ class ScheduledKeys(SealingKeys):
         schedule: RotationSettings,
         token: Token | None = None,
     ) -> None:
-        """Makes the first seed if there is none. Raises `IdentityError`, also if the keys are in a
-        place where they can't be deleted or wouldn't last."""
+        """Load the keys, and create the first seed if there is none.
+
+        Raises `IdentityError` if the keys are unusable, or are stored where they can't be deleted
+        or would not survive a restart.
+        """
         check_place(directory)
         self.schedule = schedule
         self.held_groups: dict[str, bool] = {}
-        """For own groups, whether the last new key has kept former ones past their retention."""
+        """For each group that this identity owns, whether its last rotation kept former keys beyond
+        their retention.
+        """
         self._seeds: Seeds
         self._derived: dict[KeySeed, _DerivedKey] = {}
         self._in_files: dict[bytes, None] = {}
@@ -93,7 +103,8 @@ class ScheduledKeys(SealingKeys):
         sealing = directory.state / files.SEALING
         if not (sealing / SEEDS).exists():
             certified_ms = dates.to_ms(directory.certificate().not_valid_before_utc)
-            # Another copy may have begun earlier, and this machine's clock may be ahead.
+            # Start the seed well in the past, because another copy of the identity may have begun
+            # its schedule earlier, and this machine's clock may be ahead.
             day = min(clock.now_ms(), certified_ms) // DAY_MS - schedule.limit_days
             _make_first_seed(sealing, secret, token, day)
         super().__init__(sealing, secret, token=token)
@@ -101,12 +112,18 @@ class ScheduledKeys(SealingKeys):
     # --- the keys in memory ---------------------------------------------------------------------
 
     def reload(self) -> None:
-        """Follow the clock and other processes. This also derives the keys of the days between the
-        scheduled ones, which a copy with another schedule may have registered."""
+        """Update the keys to the current date and to the changes of other processes.
+
+        This derives a key for every day, not only for the scheduled days, because a copy of the
+        identity with another schedule may have registered any of them.
+        """
         self._follow(step=1)
 
     def is_stored(self, key_id: bytes) -> bool:
-        """A derived key has no file, and `reload` removes deleted keys from the keyring."""
+        """Return whether the key is in the keyring.
+
+        A derived key has no file to look for, but `reload` removes deleted keys from the keyring.
+        """
         return key_id in self.keyring
 
     def look_ahead(self, key_id: bytes, made_ms: int | None = None) -> bool:
@@ -135,7 +152,8 @@ class ScheduledKeys(SealingKeys):
         self._seeds = seeds = read_seeds(self.directory, self._secret)
         present = seeds.held[-1].seed
         today = min(clock.now_ms() // DAY_MS, present.day + _MOST_DAYS)
-        # Tomorrow too: another copy's clock may be some minutes ahead at midnight.
+        # Derive tomorrow's key too, because around midnight the clock of another copy of the
+        # identity may be a few minutes ahead.
         if self._walked not in ((seeds.held, today + 1, step), (seeds.held, today + 1, 1)):
             for held in seeds.held:
                 self._derive(held, today + 1, step)
@@ -168,7 +186,11 @@ class ScheduledKeys(SealingKeys):
         return key.opener
 
     def _forget_deleted(self, held: tuple[HeldSeed, ...]) -> None:
-        """Drop only what is known to be deleted: another thread may have read newer seeds."""
+        """Remove deleted keys from the keyring.
+
+        Another thread may have read newer seeds than `held`, so a key is removed only if it is
+        known to be deleted.
+        """
         first_days = {each.made_ms: each.seed.day for each in held}
         for seed, key in list(self._derived.items()):
             if key.made_ms < held[0].made_ms or key.day < first_days.get(key.made_ms, 0):
@@ -197,13 +219,15 @@ class ScheduledKeys(SealingKeys):
         try:
             record = super().record(signer, client, now_ms, end_ms)
         except IdentityError as error:
-            # A full disk must not stop receivers at the next period: they derive its key anyway.
+            # A full disk must not stop receivers when a new period begins. They can still derive
+            # every key, so we keep the last record while it is valid.
             last = self.last_record()
             if last is None or not self._still_serves(keyrecord.parse(last).record, now_ms):
                 raise
             _log.error("the sealing key can't be rotated: the last record stays", error=str(error))
             return last
-        self._read_file_days()  # the first record of a derived key ends the use of the key files
+        # The first record of a derived key has just ended the use of the old key files.
+        self._read_file_days()
         return record
 
     def _still_serves(self, record: KeyRecord, now_ms: int) -> bool:
@@ -212,7 +236,11 @@ class ScheduledKeys(SealingKeys):
         return is_present_seeds and record.not_before_ms <= now_ms <= record.not_after_ms
 
     def _record_end(self, key: Opener, now_ms: int, not_after_ms: int) -> int:
-        """All copies sign the same end, so each knows when the last record of a key expires."""
+        """Return when the record of `key` expires.
+
+        All copies of the identity compute the same time, so each knows when a key's last record
+        expires.
+        """
         derived = self._find(key.key_id)
         end_ms = not_after_ms if derived is None else self._end_of(derived.day)
         return max(now_ms + 1, min(not_after_ms, end_ms))
@@ -221,11 +249,14 @@ class ScheduledKeys(SealingKeys):
         return (day + self.schedule.record_days) * DAY_MS + _LATE_MS
 
     def _note_end(self, state: SealingKeysState, not_after_ms: int) -> None:
-        """A derived key has no file that could be lost or pruned."""
+        """Do nothing: expiry times are tracked for key files, and a derived key has no file."""
 
     def check_new_seed(self, certificate: x509.Certificate) -> None:
-        """Raise `IdentityError` if the certificate's key has changed since the last record, and the
-        seed has not: the thief of the former key has that too."""
+        """Raise `IdentityError` if the certificate key is new since the last record, but the seed
+        isn't.
+
+        Whoever has stolen the former certificate key may have the seed too.
+        """
         if (last := self.last_record()) is None:
             return
         signed = keyrecord.parse(last)
@@ -241,8 +272,11 @@ class ScheduledKeys(SealingKeys):
             )
 
     def prefers(self, known: KeyRecord, own: bytes) -> bool:
-        """Whether the broker's verified record `known` should stay in the place of this copy's
-        `own`. Raises `IdentityError` if its key is of a seed that this copy lacks."""
+        """Return whether the broker should keep its verified record `known`, rather than get `own`.
+
+        Raises `IdentityError` if the key in `known` comes from a seed that this copy of the
+        identity lacks.
+        """
         self.look_ahead(known.key_id)
         ours = keyrecord.parse(own).record
         if known.key_id == ours.key_id:
@@ -250,8 +284,9 @@ class ScheduledKeys(SealingKeys):
         if known.key_id in self.keyring:
             theirs, mine = self._find(known.key_id), self._find(ours.key_id)
             return theirs is not None and (mine is None or theirs[1:] > mine[1:])
-        # Versions must not decide: at its next period, a copy that has missed a new seed would
-        # bring the former seed back, which a thief may have.
+        # The broker's key is unknown here. We compare dates, not versions. Otherwise a copy that
+        # has missed a new seed would, at its next period, register a key of the former seed, which
+        # a thief may have.
         present = self._seeds.held[-1]
         if known.not_before_ms < max(present.made_ms, present.seed.day * DAY_MS):
             return False
@@ -286,8 +321,11 @@ class ScheduledKeys(SealingKeys):
 
     @property
     def oldest_day(self) -> int:
-        """`first_day`, or the last day of an older key file. The first seed follows from such a
-        key, and with it all derived keys, also the deleted ones."""
+        """The day of the oldest key, whether derived or in a key file.
+
+        Key files count because the first seed is derived from one. Whoever has that file can
+        compute all keys of that seed, even the deleted ones.
+        """
         return min([self.first_day, *self._file_days])
 
     @property
@@ -306,9 +344,10 @@ class ScheduledKeys(SealingKeys):
         return self._seeds.checked_ms
 
     def note_check(self, now_ms: int) -> int | None:
-        """Store the confirmed time `now_ms`, and return that of the check before it.
+        """Record a check for keys to delete at `now_ms`, and return the previous check's time.
 
-        None: that was less than an hour ago, or its time was wrong.
+        `now_ms` must be a confirmed time. Returns None if the previous check was less than about an
+        hour ago, or is dated in the future.
         """
         self._load()
         if abs(now_ms - self.checked_ms) < _CHECK_GAP_MS:
@@ -322,7 +361,10 @@ class ScheduledKeys(SealingKeys):
         return seeds.checked_ms if seeds.checked_ms < now_ms else None
 
     def first_day_of(self, key_ids: Collection[bytes]) -> int | None:
-        """The earliest day among these keys, with 0 for a key file; None if none is here."""
+        """Return the day of the oldest of these keys, or None if this identity has none of them.
+
+        A key file counts as day 0.
+        """
         if any(key_id not in self.keyring for key_id in key_ids):
             self.reload()
         found = [self._find(key_id) for key_id in key_ids if key_id in self.keyring]
@@ -336,7 +378,8 @@ class ScheduledKeys(SealingKeys):
         with locked(self.directory):
             seeds = read_seeds(self.directory, self._secret)
             *former, present = seeds.held
-            # A former seed's last key in use is of the day when its successor was made, at most.
+            # A former seed is last used on the day when its successor is made. Drop the seed once
+            # that day, plus a margin of one day, is before `day`.
             while former and (*former, present)[1].made_ms // DAY_MS + 1 < day:
                 del former[0]
             held = tuple(s._replace(seed=s.seed.advanced_to(day)) for s in (*former, present))
@@ -345,13 +388,14 @@ class ScheduledKeys(SealingKeys):
         self._load()
 
     def write_key_files(self) -> None:
-        """Store the retained keys as an identity without a schedule has them."""
+        """Write the retained keys to key files, as an identity without a schedule stores them."""
         with locked(self.directory):
             self._load()
             state, now_ms = self._state(), clock.now_ms()
             for key in list(self._derived.values()):
                 if key.day <= now_ms // DAY_MS or key.opener is self._current:
-                    with suppress(FileExistsError):  # from a run that was interrupted
+                    with suppress(FileExistsError):
+                        # An interrupted run may have written this file already.
                         sealing_keys.write_key(self.directory, key.opener, self._secret)
                     state.ends_ms[key.opener.key_id.hex()] = self._end_of(key.day)
             state.current = self._current.key_id.hex()
@@ -359,7 +403,7 @@ class ScheduledKeys(SealingKeys):
 
 
 def check_place(directory: IdentityDirectory) -> None:
-    """Raise `IdentityError` unless the sealing keys are where they last and can be deleted."""
+    """Raise `IdentityError` unless the sealing keys are stored durably, and can be deleted."""
     if not directory.mounted:
         if moved := directory.moved_keys_warning():
             raise IdentityError(moved)
@@ -400,7 +444,8 @@ def _make_first_seed(directory: Path, secret: bytes | None, token: Token | None,
             )
         state = sealing_keys.read_state(directory)
         if not state.ends_ms.get(state.current):
-            # Another copy may have registered it. The first record of a derived key lowers this.
+            # This copy has no record of the key, but another copy may have registered it. So we
+            # assume the longest lifetime. The first record of a derived key shortens it.
             state.ends_ms[state.current] = clock.now_ms() + limits.MAX_KEY_RECORD_LIFETIME * 1000
             sealing_keys.write_state(directory, state)
         seed = KeySeed.of_key(key).advanced_to(day)

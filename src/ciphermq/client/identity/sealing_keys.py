@@ -8,10 +8,10 @@
     sealing/record.pem      the newest key record, signed
     sealing/seeds.json      with a schedule: see `ciphermq.client.identity.scheduled_keys`
 
-All processes of an identity share these under one lock. The state is on disk before a record is
-sent, so a version is never used twice. Former keys are retained until their owner deletes them:
-something sealed to one may wait for any time in a queue, among dead letters or in a sender's
-Outbox.
+All processes of an identity share these files under one lock. The state is written to disk before a
+record is sent, so a version is never used twice. Former keys are kept until their owner deletes
+them, because a message that was sealed to one may wait indefinitely in a queue, among the dead
+letters or in a sender's Outbox.
 """
 
 from __future__ import annotations
@@ -36,13 +36,14 @@ from ciphermq.protocol import keyrecord
 from ciphermq.protocol.suites import Suite
 
 if TYPE_CHECKING:
-    # Loaded only for a token, so that others need no python-pkcs11.
+    # These are imported only when a token is used, so other users don't need python-pkcs11.
     from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
 KEY_RECORD_RENEWAL: Final = 15 * limits.DAY  # limit
-"""A connected client signs a new record when it would be valid for this much longer than the
-last."""
+"""A connected client signs a new key record once that would extend the record's validity by this
+much.
+"""
 
 
 STATE: Final = "keys.json"
@@ -59,21 +60,23 @@ _KeyId = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
 
 
 class SealingKeysState(msgspec.Struct, forbid_unknown_fields=True):
-    """What is known of the keys without opening them."""
+    """The content of ``keys.json``: what is known of the sealing keys without opening them."""
 
     current: _KeyId
     """The id of the key in use."""
     version: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The version of the last record."""
     ends_ms: dict[_KeyId, int] = {}
-    """Until when honest senders seal to each key: the latest expiry of its records, or a moment
-    after another key was registered; 0: it has no record, or is being deleted.
+    """For each key, the time until which honest senders may seal to it.
+
+    That is when its last record expires, or shortly after another key was registered. It is 0 if
+    the key has no record, or is being deleted.
     """
     format: int = _FORMAT
 
 
 class SealingKeys:
-    """The sealing keys in `directory`, open."""
+    """The sealing keys in `directory`, loaded and ready to use."""
 
     def __init__(
         self,
@@ -84,9 +87,13 @@ class SealingKeys:
         on_token: bool = False,
         mounted: Callable[[], Mapping[str, Path]] = dict,
     ) -> None:
-        """`secret` opens encrypted key files; `token` holds the keys that are not in files, and new
-        ones if `on_token`. The token is not used yet: it may be unavailable. `mounted` lists
-        the files of a read-only mount, which `directory` adds to. Raises `IdentityError`."""
+        """Load the keys. Raises `IdentityError`.
+
+        `secret` decrypts the key files. `token` holds the keys that are not in files, and also gets
+        new keys if `on_token` is set. The token is not contacted yet, because it may be
+        unavailable. `mounted` returns the files of a read-only mount, which are used in addition to
+        `directory`.
+        """
         self.directory = directory
         self._secret = secret
         self._token = token
@@ -126,14 +133,21 @@ class SealingKeys:
         self._load()
 
     def is_stored(self, key_id: bytes) -> bool:
-        """Whether a new process would have this key. The keyring also keeps deleted files' keys."""
+        """Return whether the key's file exists, so that a new process would load the key.
+
+        The keyring can't tell, because it keeps a key after its file was deleted.
+        """
         name = f"{key_id.hex()}{KEY_SUFFIX}"
         return (self.directory / name).exists() or name in self._mounted()
 
     def look_ahead(self, key_id: bytes, made_ms: int | None = None) -> bool:
-        """Load a key that a clock which was ahead has chosen, and return whether it is here.
+        """Try to load a key that is not in the keyring, and return whether it was found.
 
-        `made_ms`: the date of what was sealed to it, if that shows the clock's error.
+        With a rotation schedule, a copy of the identity whose clock was ahead may have registered a
+        future key.
+
+        `made_ms` is the date of the data that was sealed to the key, if that date shows how far the
+        clock was ahead.
         """
         self.reload()
         return key_id in self.keyring
@@ -155,9 +169,7 @@ class SealingKeys:
         ]
 
     def rotate(self, suite: Suite | None = None) -> Opener:
-        """Start to use a new key, of `suite` or else of the former one's; the former is
-        retained.
-        """
+        """Switch to a new key, and keep the former key, whose suite is the default."""
         with locked(self.directory):
             state = self._state()
             opener = self._make(suite or self._current.suite)
@@ -179,9 +191,12 @@ class SealingKeys:
 
     def prune(self, before_ms: int, keep: Collection[bytes] = ()) -> list[bytes]:
         """Delete the former keys that nobody has sealed to since `before_ms`, and return their ids.
-        What was sealed to them can't be opened any more. `keep`: ids of keys that stay.
 
-        Keys on a token stay there: they may have other uses. Those of a mount can't be deleted.
+        Whatever was sealed to them can't be opened any more. The keys whose ids are in `keep` are
+        not deleted.
+
+        A key on a token is left on the token, because it may have other uses. Keys in a mount can't
+        be deleted.
         """
         with locked(self.directory):
             state = self._state()
@@ -195,8 +210,9 @@ class SealingKeys:
                 and f"{key_id}{KEY_SUFFIX}" not in mounted
             ]
             if gone:
-                # After a crash, a key that is listed with an end but has no file would count as
-                # lost, and a file that is not listed would never be deleted.
+                # First set the keys' end times to 0, then delete the files, then remove the
+                # entries. In another order, a crash could leave an entry with an end time but no
+                # file, which counts as a lost key, or a file with no entry, which is never deleted.
                 state.ends_ms |= dict.fromkeys(gone, 0)
                 write_state(self.directory, state)
             for key_id in gone:
@@ -208,8 +224,11 @@ class SealingKeys:
         return [bytes.fromhex(key_id) for key_id in gone]
 
     def record(self, signer: Signer, client: str, now_ms: int, not_after_ms: int) -> bytes:
-        """The record to register: the last one, unless a new one, valid until `not_after_ms`, lasts
-        longer by `KEY_RECORD_RENEWAL`."""
+        """Return the key record to register.
+
+        That is the last record, unless it no longer fits the identity, or a new record that is
+        valid until `not_after_ms` would outlast it by more than `KEY_RECORD_RENEWAL`.
+        """
         last = self.last_record()
         if last is not None and self._still_good(last, signer, client, now_ms, not_after_ms):
             return last
@@ -312,10 +331,13 @@ class SealingKeys:
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Hold the lock for changes of the keys in `directory`, and delete the copies of keys that a
-    killed holder has left."""
+    """Hold the lock for changing the keys in `directory`.
+
+    Also deletes the temporary copies of keys that a killed process has left there.
+    """
     with disk.writing(directory):
-        disk.make_private_directory(directory)  # a mount's state may have none yet
+        # A mounted identity's state directory may not have this subdirectory yet.
+        disk.make_private_directory(directory)
     with disk.writing(directory), disk.locked(directory / _LOCK):
         disk.remove_temporaries(directory, f"*{KEY_SUFFIX}")
         disk.remove_temporaries(directory, SEEDS)
@@ -323,8 +345,11 @@ def locked(directory: Path) -> Iterator[None]:
 
 
 class UnapprovedKey:
-    """A key of this identity that FIPS 140 mode excludes. What was sealed to it waits until the
-    mode is off; a new key can take its place."""
+    """A placeholder for one of this identity's keys that FIPS 140 mode forbids.
+
+    Messages that were sealed to the key wait until the mode is turned off. The identity can still
+    rotate to a new key.
+    """
 
     blocking: Final = False
 
@@ -354,7 +379,7 @@ def read_state(directory: Path, mounted: Mapping[str, Path] | None = None) -> Se
     if not (directory / STATE).exists():
         return theirs
     state = _read_state(directory / STATE)
-    # A key that was made here stays in use until the mount gets a new one.
+    # A key that was made in the state directory stays current until the mount gets a new key.
     made_here = (directory / f"{state.current}{KEY_SUFFIX}").exists()
     if not made_here or theirs.current not in state.ends_ms:
         state.current = theirs.current
@@ -365,7 +390,8 @@ def read_state(directory: Path, mounted: Mapping[str, Path] | None = None) -> Se
 
 def _read_state(path: Path) -> SealingKeysState:
     try:
-        # The file has a line for every key that this identity ever had.
+        # The file has an entry for every key that this identity ever had, so it needs a large
+        # limit.
         text = disk.read_private(path, limit=limits.MAX_TRUST_FILE)
         state = msgspec.json.decode(text, type=SealingKeysState)
     except UNDECODABLE as error:
@@ -376,8 +402,7 @@ def _read_state(path: Path) -> SealingKeysState:
 
 
 def read_record(directory: Path, mounted: Mapping[str, Path] | None = None) -> bytes | None:
-    """The newest record made of the keys in `directory`, or else the one among the `mounted` files;
-    None when none was made."""
+    """Return the newest key record in `directory`, or else in the `mounted` files, or else None."""
     path = directory / RECORD
     if mounted and not path.exists():
         path = mounted.get(RECORD, path)

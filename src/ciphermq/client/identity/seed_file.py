@@ -1,7 +1,8 @@
 """``sealing/seeds.json``: the seeds of an identity that has a rotation schedule.
 
-The last seed gives the keys in use. The others were replaced by ``--new-key``, and stay while
-messages may be sealed to their keys. One file has all of them, so each change is one rename.
+The last seed yields the keys in use. The earlier seeds were replaced by ``--new-key``, and are kept
+while messages may be sealed to their keys. All seeds are in one file, so that each change is one
+atomic rename.
 """
 
 from __future__ import annotations
@@ -31,14 +32,16 @@ class HeldSeed(NamedTuple):
 
     seed: KeySeed
     made_ms: int
-    """When ``--new-key`` made it; 0: it follows from a key file. It rises from seed to seed."""
+    """When ``--new-key`` made the seed, or 0 if the seed was derived from a key file. Each seed has
+    a higher value than the one before.
+    """
 
 
 class Seeds(NamedTuple):
     """The content of the file."""
 
     held: tuple[HeldSeed, ...]
-    """The oldest first."""
+    """The seeds, oldest first."""
     checked_ms: int = 0
     """The confirmed time at which a client last looked for keys to delete."""
 

@@ -12,14 +12,16 @@ _SETTING: Final = re.compile(r"""(\s*(\w+)\s*=\s*)("(?:[^"\\]|\\.)*"|'[^']*'|[\w
 
 
 def edited(text: str, values: Mapping[str, Any], needed: Mapping[str, Any]) -> str:
-    """Return `text` with `values`; of those that it lacks, the `needed` ones are added.
+    """Return `text` with its settings updated to `values`.
+
+    A setting that is missing from `text` is added only if it is in `needed`.
 
     A value that is a dict is a section, and one that is None is removed. Only plain headers and
     ``key = value`` lines are understood, so the caller must check the result.
     """
     tables, missing = _tables(values), _tables(needed)
     sections: dict[str, list[str]] = {"": []}
-    ends: dict[str, int] = {}  # by section: where its settings end
+    ends: dict[str, int] = {}  # for each section, the line after its last setting
     section = ""
     for line in text.replace("\r\n", "\n").split("\n"):
         kept: str | None = line

@@ -35,22 +35,28 @@ with needing("an identity with a hardware token"):
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
 SECRET_PURPOSE: Final = "CipherMQ identity key"  # noqa: S105 - what it is for
-"""The purpose of the password that a token opens instead of a passphrase."""
+"""The purpose label with which a token wraps the password of the key files."""
 
 _SERIALS: Final = "token.json"
-"""The token's serial number by its label. ``identity.toml`` is the user's, and with a serial number
-there, earlier releases refuse a spare token."""
+"""The file that maps the token's label to its serial number.
+
+The number isn't written to ``identity.toml``, because that file is the user's, and because earlier
+releases would then refuse a spare token.
+"""
 
 
 def open_token(path: Path, settings: TokenSettings, pin: Pin | None = None) -> Token:
-    """The token of the identity in directory `path`, not used yet.
+    """Return the token of the identity in the directory `path`, without contacting it yet.
 
-    `pin`: by default from the source in the settings. Raises `PinError` when it is not there.
+    By default, `pin` is read from the source that the settings name. Raises `PinError` if that
+    source has no PIN.
     """
     token = Token(settings.address(), pin or pins.read(settings.pin, path))
-    # The token gets its PIN only if it has this identity's keys, whichever key is used first.
+    # The token must get the PIN only if it holds this identity's keys. So we tell it about all of
+    # them now, before any key is used.
     for file in (path / files.SEALING).glob(f"*{KEY_SUFFIX}"):
-        with suppress(IdentityError, OSError):  # reported when the keys are loaded
+        with suppress(IdentityError, OSError):
+            # An unusable file is reported later, when the keys are loaded.
             data = disk.read_private(file, limit=limits.MAX_KEY_FILE)
             if is_elsewhere(data):
                 decode_reference(data, str(file), token)
@@ -61,10 +67,11 @@ def open_token(path: Path, settings: TokenSettings, pin: Pin | None = None) -> T
 
 
 def _recorded_serial(path: Path, label: str) -> str:
-    """The serial number that the token of this label had when it was first used; or empty."""
+    """Return the serial number recorded when the token `label` was first used, or else ""."""
     file = path / _SERIALS
     try:
-        with file.open("rb") as opened:  # it is no secret, so a copy's mode doesn't matter
+        with file.open("rb") as opened:
+            # The file is not secret, so its permissions are not checked.
             data = opened.read(limits.MAX_KEY_FILE)
         return msgspec.json.decode(data, type=dict[str, str]).get(label, "")
     except FileNotFoundError:
@@ -78,16 +85,20 @@ def _recorded_serial(path: Path, label: str) -> str:
 
 
 def _record_serial(path: Path, label: str, serial: str) -> None:
-    """Record the token's serial number, if the directory can be changed now. It tells the token
-    from another of the same label."""
+    """Record the token's serial number, if the directory can be written.
+
+    The number distinguishes the token from another one with the same label.
+    """
     with suppress(CipherMQError, OSError):
         if serial and not _recorded_serial(path, label) and not IdentityDirectory(path).mounted:
             disk.write_file(path / _SERIALS, msgspec.json.encode({label: serial}), replace=True)
 
 
 def open_secret(path: Path, token: Token | None) -> bytes:
-    """The secret that opens the key files of the identity in `path`, unwrapped by `token` once, at
-    the start. Raises `TokenAway`, a `TokenError`, or `IdentityError`."""
+    """Have `token` unwrap the secret that opens the key files of the identity in `path`.
+
+    This happens once, at the start. Raises `TokenAway`, a `TokenError`, or `IdentityError`.
+    """
     file = path / files.HSM_WRAPPED
     if token is None:
         raise IdentityError(
@@ -106,16 +117,18 @@ class TokenPlan:
     sealing: bool = True
     """Whether the sealing key is on the token."""
     sealing_id: bytes | None = None
-    """The id of an existing sealing key on the token; None: one is made."""
+    """The id of an existing sealing key on the token, or None to create a key."""
     signing: bool = False
     """Whether the certificate's key is on the token."""
     signing_id: bytes | None = None
-    """The id of an existing certificate key on the token; None: one is made."""
+    """The id of an existing certificate key on the token, or None to create a key."""
     _made: list[bytes] = field(default_factory=list, repr=False)
 
     @contextmanager
     def undone_on_failure(self) -> Iterator[None]:
-        """Delete the keys made in the block when it raises: nothing would refer to them."""
+        """If the block raises, delete the keys that it made on the token, since nothing
+        uses them.
+        """
         self._made.clear()
         try:
             yield
@@ -160,10 +173,10 @@ class TokenPlan:
         )
 
 
-# The key files are encrypted with a random password in either case; only what opens that changes.
-# The password's new wrapping is on disk before the old one is deleted, and files that are not
-# encrypted yet are read as such. So a crash loses nothing, and the same command again completes the
-# change.
+# Whether a passphrase or a token protects an identity, its key files are encrypted with a random
+# password. The functions below only change what wraps that password. The new wrapping is on disk
+# before the old one is deleted, and a key file that is not encrypted yet can still be read. So a
+# crash loses nothing, and running the same command again completes the change.
 
 
 def wrap_identity(
@@ -175,10 +188,12 @@ def wrap_identity(
     pin_source: str = PROMPT,
     pkcs1: bool = False,
 ) -> None:
-    """Let the token open the key files of the identity in `path` from now on, with its key
-    `key_id`. `phrase` opens them now, if they are encrypted.
+    """Protect the key files of the identity in `path` with the token's key `key_id`.
 
-    Raises `UsageError` when the identity has another token, or another key there opens it.
+    `phrase` is the current passphrase, if the files are encrypted.
+
+    Raises `UsageError` if the identity uses another token, or is protected by another key on this
+    token.
     """
     with disk.locked(path / files.LOCK):
         settings = IdentitySettings.read(path)
@@ -187,7 +202,8 @@ def wrap_identity(
             raise UsageError(f"the identity {settings.name!r} uses {held.address()} already")
         secret: bytes | None
         if (path / files.HSM_WRAPPED).exists():
-            # After a crash the same command completes the change; another key is a mistake.
+            # The identity is wrapped already. With the same key, this is a rerun after a crash, and
+            # we complete the change. With another key, it is a mistake.
             known = wrapping.read(path / files.HSM_WRAPPED)
             if known.id != key_id:
                 raise UsageError(
@@ -209,8 +225,7 @@ def wrap_identity(
 
 
 def unwrap_identity(path: Path, token: Token, *, phrase: str | None, cost: Cost = STRONG) -> None:
-    """The reverse of `wrap_identity`: from now on `phrase` opens the key files; None: they are not
-    encrypted.
+    """Undo `wrap_identity`: protect the key files with `phrase`, or decrypt them if it is None.
 
     If the token holds no other key of the identity, the token's settings are removed, so the
     identity starts without a PIN.
@@ -219,7 +234,8 @@ def unwrap_identity(path: Path, token: Token, *, phrase: str | None, cost: Cost 
         if not (path / files.HSM_WRAPPED).exists():
             raise UsageError(f"{path} is not opened by a token")
         secret = open_secret(path, token)
-        # Also with a phrase: an interrupted wrapping may have left some unencrypted.
+        # Rewrite the files even if they stay encrypted, because an interrupted `wrap_identity` may
+        # have left some of them unencrypted.
         _rewrite(path, secret, secret if phrase is not None else None)
         if phrase is not None:
             (path / files.WRAPPED).unlink(missing_ok=True)
@@ -244,7 +260,7 @@ def _uses_token(path: Path, settings: IdentitySettings) -> bool:
 
 
 def _rewrite(path: Path, before: bytes | None, after: bytes | None) -> None:
-    """Encrypt the key files, which `before` opens, with `after`; None: not encrypted."""
+    """Decrypt the key files with `before`, and encrypt them with `after`. None means plain text."""
     for name in (files.KEY, files.TLS_KEY, files.WRAPPED, files.HSM_WRAPPED):
         disk.remove_temporaries(path, name)
     for name in (files.KEY, files.TLS_KEY):

@@ -1,12 +1,12 @@
 """The trust file: what one identity has seen of others, and must remember.
 
-It is one JSON file for an identity, shared by its processes under a lock. It stores the first
-certificate key and the highest record version seen of each client and group, and the highest CRL
-number of each CA. Without it a broker could return to an old key, or to a revoked certificate,
-after every restart.
+Each identity has one JSON file, which its processes share under a lock. The file stores the first
+certificate key and the highest record version seen for each client and group, and the highest CRL
+number of each CA. Without the file, a broker could serve an old key or a revoked certificate after
+every restart of the client.
 
-A missing file means a new identity. A damaged one is an error: a new file would trust the next key
-seen of each client, which this file must prevent.
+A missing file means a new identity. A damaged file is an error, because starting with an empty one
+would trust whichever key is seen next for each client.
 """
 
 from __future__ import annotations
@@ -31,8 +31,11 @@ from ciphermq.protocol import ids
 T = TypeVar("T")
 
 ANY_KEY: Final = "0" * 64
-"""The pin of a client whose key may change. It is no key's digest, so an identity that no longer
-has a dedicated issuer refuses that client until a person confirms its key."""
+"""The pin of a client whose key may change.
+
+No key has this digest. So if the identity stops using a dedicated issuer, it refuses that client
+until a person confirms the client's key.
+"""
 
 _FORMAT: Final = 1
 _Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
@@ -42,12 +45,12 @@ class KnownClient(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
     """What is remembered of one client, or of one group."""
 
     pin: _Digest
-    """SHA-256 of its certificate key, hexadecimal; for a group, its owner's."""
+    """The SHA-256 of the client's certificate key, in hexadecimal. A group has its owner's pin."""
     version: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """Highest version of its key record seen under that key."""
+    """The highest version seen of the records that were signed with the pinned key."""
     since_ms: int = 0
     by_hand: bool = False
-    """A person compared the fingerprint; otherwise the key was trusted on first sight."""
+    """Whether a person compared the fingerprint. Otherwise the key was trusted on first use."""
     offered: _Digest | None = None
     """Another certificate key that was seen since, and refused."""
 
@@ -57,9 +60,9 @@ class TrustContent(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=Tru
 
     format: int = _FORMAT
     clients: dict[str, KnownClient] = {}
-    """Groups, too: their names are no client ids."""
+    """The known clients and groups, by name. A group's name is never a valid client id."""
     revocation_lists: dict[_Digest, int] = {}
-    """By SHA-256 of the CA's certificate."""
+    """The highest CRL number seen of each CA, keyed by the SHA-256 of the CA's certificate."""
     one_x: dict[str, _Digest] = {}
     """Fingerprints of keys of CipherMQ 1.x that a person confirmed, by client."""
 
@@ -71,8 +74,9 @@ class TrustFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.follows_keys = False
-        """Whether every key of a client counts, unless a person has confirmed one. Its versions
-        must then rise across its keys."""
+        """Whether a client's certificate key may change, unless a person has confirmed a key. The
+        client's record versions must then keep rising from one key to the next.
+        """
         self._lock = path.with_name(f"{path.name}.lock")
         self._latest: dict[str, KnownClient] = {}
         """The clients and groups in the file when this object last had its lock."""
@@ -82,13 +86,16 @@ class TrustFile:
         return self.read().clients.get(client)
 
     def allows(self, known: KnownClient, certificate_key_sha256: bytes) -> bool:
-        """Whether a client of which `known` is remembered may have this certificate key."""
+        """Return whether the client with the entry `known` may use this certificate key."""
         follows = self.follows_keys and not known.by_hand
         return follows or known.pin == certificate_key_sha256.hex()
 
     def is_superseded(self, name: str, certificate_key_sha256: bytes, version: int) -> bool:
-        """Whether a newer record of a client or group was accepted, or another certificate key is
-        trusted. This alone doesn't read the file, so it may miss what other processes have seen."""
+        """Return whether a newer version, or another certificate key, is now trusted for `name`.
+
+        Unlike the other methods, this doesn't read the file, so it may miss what other processes
+        have seen.
+        """
         seen = self._latest.get(name)
         return seen is not None and (
             seen.version > version or not self.allows(seen, certificate_key_sha256)
@@ -104,8 +111,8 @@ class TrustFile:
     ) -> VerifiedRecord:
         """Verify a key record against what is remembered, and remember what is new in it.
 
-        Raises as `key_records.verify` does. A client's first certificate key is trusted; from then
-        on another one is refused until `trust`.
+        Raises as `key_records.verify` does. A client's first certificate key is trusted. Any other
+        key is refused until it is passed to `trust`.
         """
         verified = key_records.verify(
             record, expected_client=expected_client, verifier=verifier, now_ms=now_ms
@@ -138,8 +145,8 @@ class TrustFile:
     def trust(self, client: str, certificate_key_sha256: bytes, now_ms: int) -> None:
         """Trust this certificate key as that of `client` from now on: a person confirmed it.
 
-        Versions that were seen under another pinned key don't count any more. With a dedicated
-        issuer they have risen across all keys, so the first confirmation keeps them.
+        The record versions seen under another pinned key are forgotten. With a dedicated issuer,
+        versions rise across all of a client's keys, so the first confirmation keeps them.
         """
         pin = certificate_key_sha256.hex()
 
@@ -152,8 +159,11 @@ class TrustFile:
         self._change(change)
 
     def _carry_versions(self, content: TrustContent, client: str, pin: str) -> bool:
-        """Move the versions of `client` and its groups to `pin`, if any of its keys has counted so
-        far, and return whether that was so. Otherwise a broker could return to an older record."""
+        """If `client` was allowed any key so far, move its and its groups' versions to `pin`.
+
+        Returns whether they were moved. If the versions were lost, a broker could serve an older
+        record.
+        """
         before = content.clients.get(client)
         if before is None or not self.allows(before, bytes.fromhex(ANY_KEY)):
             return False
@@ -184,7 +194,7 @@ class TrustFile:
         return self._change(lambda content: content.one_x.pop(client, None)) is not None
 
     def lowest_crl_number(self, authority_sha256: bytes) -> int:
-        """The highest number seen of that CA's CRLs: lower ones are refused."""
+        """Return the lowest acceptable CRL number for this CA, which is the highest seen so far."""
         return self.read().revocation_lists.get(authority_sha256.hex(), 0)
 
     def note_crl(self, crl: RevocationList) -> None:
@@ -255,8 +265,11 @@ def _check_crl(content: TrustContent, crl: RevocationList) -> None:
 def _known(
     content: TrustContent, client: str, certificate_key_sha256: bytes, now_ms: int, follows: bool
 ) -> KnownClient:
-    """What is remembered of `client`, which has this certificate key. The first one is trusted, and
-    `CertificateKeyChanged` is raised for another."""
+    """Check the certificate key of `client` against its pin, and return the client's entry.
+
+    The first key seen is pinned. Raises `CertificateKeyChanged` for another key, unless `follows`
+    allows the change.
+    """
     key = certificate_key_sha256.hex()
     seen = content.clients.setdefault(client, KnownClient(key, 0, now_ms))
     if follows and not seen.by_hand:
@@ -285,7 +298,7 @@ def _learn_group(
 ) -> VerifiedGroup:
     pin = _known(content, verified.owner, verified.certificate_key_sha256, now_ms, follows).pin
     seen = content.clients.get(verified.group)
-    # Versions under a former certificate key of the owner don't count, as with clients.
+    # As for clients, versions seen under the owner's former certificate key are ignored.
     highest = seen.version if seen is not None and pin in {seen.pin, ANY_KEY} else 0
     group_records.check_version(verified, highest)
     if verified.version > highest:

@@ -1,7 +1,7 @@
 """The seam at which the extension ``ciphermq.v1`` lets an identity open messages of 1.x.
 
-Without the extension, an identity that enables ``[one_x]`` still opens and exports whole. Its
-receivers stop with `NotInstalled` at the first 1.x message, which stays in its queue.
+Without the extension, an identity that enables ``[one_x]`` can still be opened and exported in
+full. Its receivers stop with `NotInstalled` at the first 1.x message, which stays in its queue.
 """
 
 from __future__ import annotations
@@ -61,8 +61,10 @@ def load_v1_reader(
 
 
 class _MissingReader:
-    """Stands in for the reader of a removed extension. Its error is no `BatchError`, so a good
-    message doesn't become a dead letter."""
+    """Replaces the 1.x reader when the extension is not installed.
+
+    Its error is not a `BatchError`, so a good message doesn't become a dead letter.
+    """
 
     @property
     def key(self) -> NoReturn:

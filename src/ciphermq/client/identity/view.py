@@ -73,7 +73,8 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
     if dates.to_ms(certificate.not_valid_after_utc) <= now_ms:
         about["status"] = "expired"
     if moved is not None:
-        # Renewed certificates and CRLs are where the keys are, so the dates here may be outdated.
+        # Renewed certificates and CRLs are stored with the moved keys. So the dates in this
+        # directory may be outdated, and we drop the warnings about them.
         about["status"], about["warnings"] = "no sealing keys", [moved]
     if (found := directory.revocation()) is not None:
         about["status"] = "revoked"
@@ -82,8 +83,11 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
 
 
 def _record_warning(record: KeyRecord, name: str, now_ms: int) -> str | None:
-    """A warning that the key record of `name` expires: clients can't seal for it then. A client
-    that receives renews its record by itself."""
+    """Return a warning if the key record of `name` expires soon or has expired, or else None.
+
+    Nobody can seal to a client whose record has expired. A client that receives messages renews its
+    record by itself.
+    """
     notice_ms = dates.crl_notice_ms(record.not_before_ms, record.not_after_ms)
     warning = dates.ending(f"the key record of {name!r}", record.not_after_ms, notice_ms, now_ms)
     return warning and (

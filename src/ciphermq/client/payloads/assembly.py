@@ -1,11 +1,11 @@
 """Puts the chunks of a received payload together, in memory or in a file.
 
-A file contains its chunks in order, so its length says how many there are. After a lost connection
-or a kill the next delivery continues after them. A file that a crash or the application has changed
-is detected by the hash of the whole, and the payload is fetched again.
+A file contains its chunks in order, so its length shows how many have arrived. After a lost
+connection or a kill, the next delivery resumes from there. If a crash or the application has
+changed the file, the payload's hash reveals that, and the payload is fetched again.
 
-A file is locked while it is written and until its message is settled: another receiver that gets
-the message meanwhile writes a file of its own.
+A file is locked from the first write until its message is settled. Another receiver that gets the
+message meanwhile writes a separate file.
 """
 
 from __future__ import annotations
@@ -28,29 +28,33 @@ _COMPLETE: Final = ".payload"
 _UNFINISHED: Final = ".payload.part"
 _PRUNED_EVERY: Final = 3600.0
 _OURS: Final = re.compile(r"[A-Za-z0-9._-]{1,64}-[0-9a-f]{16}(-[0-9a-f]{8})?\.payload(\.part)?")
-"""The directory may be the user's, with other files that end in as many digits."""
+"""Matches the names of our payload files. The pattern is strict because the directory may also hold
+the user's files.
+"""
 
 
 class Assembly(Protocol):
-    """A payload that is being received. Unless it is `quick`, its methods run in other threads than
-    the event loop's."""
+    """A payload that is being received.
+
+    Unless `quick` is set, the methods are called in worker threads, not in the event loop.
+    """
 
     quick: bool
     """Whether the payload is small and in memory."""
     chunks: int
-    """How many it has."""
+    """How many chunks have been added."""
     resumed: bool
-    """Whether some of the chunks are from before this process or connection."""
+    """Whether some of the chunks were received by an earlier process or connection."""
 
     def add(self, chunk: bytes) -> None: ...
     def finish(self) -> bytes | Path | None:
-        """The whole payload; None when it has another hash than its manifest."""
+        """Return the whole payload, or None if its hash differs from the manifest's."""
 
     def restart(self) -> None:
         """Begin with the first chunk again."""
 
     def close(self) -> None:
-        """Stop for now."""
+        """Stop receiving. A later delivery can resume."""
 
 
 class MemoryAssembly:
@@ -181,7 +185,8 @@ class FileAssembly:
             os.close(descriptor)
 
     def __del__(self) -> None:
-        # A message that was lost before the application got it is never settled.
+        # If a message is lost before the application gets it, it is never settled. So we release
+        # the file's lock here.
         self.close()
 
     def remove(self) -> None:
@@ -217,7 +222,7 @@ def forget(directory: Path, sender: str, payload: int) -> None:
 
 
 _next_pruning: Final[dict[Path, float]] = {}
-"""When each directory is looked at again, by the monotonic clock."""
+"""When each directory is next due for pruning, by the monotonic clock."""
 
 
 def prune_in_time(directory: Path) -> None:
@@ -229,8 +234,9 @@ def prune_in_time(directory: Path) -> None:
 
 
 def prune(directory: Path) -> None:
-    """Delete the files of messages that were not redelivered for a long time: other receivers got
-    them.
+    """Delete the payload files that have not changed for a long time.
+
+    Their messages were not redelivered here, so other receivers have got them.
     """
     before = clock.source.time() - limits.PAYLOAD_IDLE
     if directory.is_dir():
