@@ -47,7 +47,8 @@ _HOMES: Final = {
 
 
 def __getattr__(name: str) -> Any:
-    # Imported on first use: importing an identity's files must not load the whole client.
+    # These names are imported on first use, so that importing a module such as `identity.files`
+    # doesn't load the whole client.
     if name in _HOMES:
         value = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
         globals()[name] = value

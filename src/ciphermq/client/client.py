@@ -247,11 +247,12 @@ class Client(Administration):
         Args:
             queue: The queue. The default is this client's inbox queue.
             inbox: An Inbox, which filters out messages that are already done. With an `Inbox` in
-                SQLite, use the receiver in the thread that made that.
+                SQLite, use the receiver in the thread that created the Inbox.
             prefetch: How many unacked messages the receiver may hold. With few, competing receivers
                 share a queue more evenly.
-            limit: How many messages to deliver in all. None: no limit.
-            timeout: How long to wait for a message before `WaitTimeout` is raised. None: forever.
+            limit: How many messages to deliver in all, or None for no limit.
+            timeout: How long to wait for a message before `WaitTimeout` is raised, or None to wait
+                forever.
             name: The consumer's name. A receiver replaces this client's earlier one of the same
                 name.
             exclusive: Whether to be the queue's only consumer. While the queue has another, this
@@ -259,8 +260,8 @@ class Client(Administration):
                 an older broker, receiving raises `PreconditionFailed`.
             max_payload: The largest payload to keep in memory, in bytes. A larger one is in
                 `Message.file`.
-            directory: Where those files are. They are not encrypted. The default is `payloads` in
-                the identity's directory.
+            directory: The directory for the files of larger payloads, which are not encrypted. The
+                default is `payloads` in the identity's directory.
             senders: The senders to accept: clients, groups whose members count, and patterns of
                 clients such as `"web-*"`. None accepts every client of the CA.
             routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
@@ -268,10 +269,12 @@ class Client(Administration):
                 route.
             max_size: The largest payload to accept, in bytes. None accepts any size.
             whole_stream: Whether all of the queue's messages come to this receiver, or to those
-                that share its Inbox, so that a missing number is a gap. True believes no excuse of
-                the broker. False reports no gaps. None: unless the broker says otherwise.
-            on_gap: Called with each `MessageGap`, which is also logged, while the receiver is asked
-                for a message or closed. That call raises what it raises.
+                that share its Inbox, so that a missing number is a gap. True reports gaps even if
+                the broker says that the messages went elsewhere. False reports no gaps. None
+                reports gaps unless the broker says so.
+            on_gap: A function that is called with each `MessageGap`, which is also logged. It runs
+                inside a call that asks the receiver for a message or closes it, and that call
+                raises the function's exceptions.
             gap_timeout: How long to wait for a missing message while the queue is never empty.
 
         Returns:
@@ -488,7 +491,7 @@ class Client(Administration):
 
         Args:
             outbox: An `Outbox` or a `PostgresOutbox`.
-            limit: How long to wait. None: forever.
+            limit: How long to wait, or None to wait forever.
             progress: Called with the number of messages confirmed so far.
 
         Returns:
@@ -526,8 +529,9 @@ class Client(Administration):
     ) -> Message:
         """Send a request to a client's inbox queue, and wait for its `Message.reply`.
 
-        Only `to` can open the request, and only this client the reply. A reply counts only if `to`,
-        or a member of the group `to`, has signed it. Concurrent requests share batches.
+        Only `to` can open the request, and only this client can open the reply. A reply is accepted
+        only if `to`, or a member of the group `to`, has signed it. Concurrent requests share
+        batches.
 
         Args:
             to: The client or group to ask.

@@ -324,7 +324,8 @@ class Groups:
 
         Args:
             name: The group.
-            days: How long records are valid from now on, 1 to 365 whole days. None: as before.
+            days: How long records are valid from now on, 1 to 365 whole days, or None to keep the
+                current lifetime.
 
         Returns:
             The group's new record.

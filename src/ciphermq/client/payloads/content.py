@@ -1,8 +1,8 @@
 """What is sent as a large payload: bytes in memory, a file, or a stream of unknown length.
 
-All of them are read once, in order, in other threads than the event loop's. Only a few bytes in
-memory are read in the loop: there is nothing to wait for, and hashing them takes less time than
-sealing them.
+Each kind of content is read once, in order, outside the event loop's thread. The exception is a
+small payload in memory, which is read in the loop: there is nothing to wait for, and hashing it
+takes less time than sealing it.
 """
 
 from __future__ import annotations
@@ -23,15 +23,16 @@ from ciphermq.errors import UsageError
 T = TypeVar("T")
 
 FEW_BYTES: Final = 4 * limits.MIB
-"""Payloads up to this size are hashed in the event loop, a chunk at a time: to pass them to another
-thread and back would cost more."""
+"""Payloads up to this size are hashed in the event loop, one chunk at a time. Handing them to
+another thread and back would cost more than the hashing.
+"""
 
 
 class Content(Protocol):
-    """What is sent."""
+    """The source of a large payload's bytes."""
 
     size: int | None
-    """Its bytes; None: not known before the end."""
+    """The size in bytes, or None if it is unknown until the end."""
 
     def read(self, size: int) -> bytes:
         """The next `size` bytes; fewer only at the end."""
@@ -40,7 +41,7 @@ class Content(Protocol):
         """Whether the content has changed since reading began."""
 
     async def reading(self, read: Callable[[], T]) -> T:
-        """Call `read`, which reads from this, in another thread if it may take long."""
+        """Call `read`, which reads from this content. Use another thread if reading may be slow."""
 
 
 class BytesContent:
@@ -75,8 +76,7 @@ class StreamContent:
         self._rest = read_already
 
     def read(self, size: int) -> bytes:
-        """See `Content`. A pipe gives fewer bytes at a time, so this reads until there are
-        enough."""
+        """See `Content`. A pipe may return fewer bytes than requested, so this reads repeatedly."""
         parts, left = [self._rest[:size]], size - len(self._rest[:size])
         self._rest = self._rest[size:]
         while left and (part := self._source.read_some(left)):
@@ -85,17 +85,16 @@ class StreamContent:
         return b"".join(parts)
 
     def changed(self) -> bool:
-        """A stream can't be sent again, so its reader raises instead."""
+        """Return False. A changed stream can't be resent, so `SourceReader` raises instead."""
         return False
 
     async def reading(self, read: Callable[[], T]) -> T:
-        """See `Content`. A pipe may be silent forever, and must not keep the process from
-        ending."""
+        """Call `read` in a daemon thread, so that a silent pipe can't keep the process alive."""
         return await in_daemon_thread(read)
 
 
 class FileState(NamedTuple):
-    """What shows that a file has changed, or was replaced."""
+    """The attributes of a file that show whether it was changed or replaced."""
 
     size: int
     modified_ns: int
@@ -107,7 +106,7 @@ class FileContent:
     """A regular file."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        """Raises `UsageError` if it can't be read."""
+        """Open the file. Raises `UsageError` if it can't be read, or is not a regular file."""
         self.path: Final = Path(os.path.realpath(path))
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -122,7 +121,9 @@ class FileContent:
         self.reopen()
 
     def reopen(self) -> None:
-        """Begin again, with the file as it is now."""
+        """Start reading from the beginning again, and take the file's current state as the
+        baseline.
+        """
         self._version = version_of(self._fd)
         self.state = self._state()
         self.size: int | None = self.state.size
@@ -144,15 +145,17 @@ class FileContent:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def changed(self) -> bool:
-        """Whether the file was written to since it was opened, or doesn't end where its size
-        says. Call it after the last `read`."""
+        """Return whether the file was modified since it was opened, or its stated size is wrong.
+
+        Call this after the last `read`.
+        """
         return self._written_to() or self._at != self.state.size or not self._ends_at_size()
 
     def has_size_above(self, size: int) -> bool:
-        """Whether the file states a size above `size` that can be relied on.
+        """Return whether the file reports a size above `size`, and that size is reliable.
 
-        Files under /proc and /sys, and some on FUSE mounts, state a size that differs from their
-        content's.
+        Files under /proc and /sys, and some on FUSE mounts, report a size that differs from the
+        length of their content.
         """
         return self.state.size > size and (self._ends_at_size() or self._written_to())
 
@@ -164,11 +167,11 @@ class FileContent:
         return len(os.pread(self._fd, last + 1, self.state.size - last)) == last
 
     def as_file_object(self) -> io.FileIO:
-        """The file as an object that the caller closes, to be read to its end whatever its size."""
+        """Return a file object that can be read to the file's real end. The caller closes it."""
         return io.FileIO(os.dup(self._fd))
 
     def close(self) -> None:
-        """Close the file, after a read that another thread has begun."""
+        """Close the file. If another thread is reading, wait for that read to finish first."""
         with self._reading:
             descriptor, self._fd = self._fd, -1
             os.close(descriptor)

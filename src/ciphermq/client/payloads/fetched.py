@@ -18,7 +18,9 @@ class FetchedPayload(Messages):
     in_pieces = True
 
     def __init__(self, manifest_messages: Messages, size: int, content: bytes | Path) -> None:
-        """`content`: the payload, or the file that contains it."""
+        """Create the message. `content` is the payload, or the path of the file that
+        contains it.
+        """
         data = content if isinstance(content, bytes) else b""
         sent = array("Q", [manifest_messages.sent_ms(0)])
         super().__init__(
@@ -29,7 +31,9 @@ class FetchedPayload(Messages):
 
     @property
     def memory(self) -> tuple[int, int]:
-        """See `Messages`. A file counts too, so that a bound on memory also bounds the files."""
+        """See `Messages`. A payload in a file counts too, so the memory limit also limits the
+        files.
+        """
         return id(self), self._size
 
     def payload(self, index: int) -> bytes:

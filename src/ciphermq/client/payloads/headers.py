@@ -31,16 +31,16 @@ class PayloadManifest(NamedTuple):
     id: int
     chunks: int
     chunk_size: int
-    """Bytes of each chunk but the last."""
+    """The size in bytes of every chunk except the last."""
     size: int
-    """Bytes of the whole."""
+    """The size in bytes of the whole payload."""
     sha256: str
     """The hash of the whole payload, in hexadecimal."""
 
     def message(
         self, headers: Mapping[str, str], content_type: str | None, sent_ms: int
     ) -> OutgoingMessage:
-        """The manifest's message, with the application's own properties."""
+        """Return the message that carries this manifest, and the application's own properties."""
         value = f"{self.id:016x}.{self.chunks}.{self.chunk_size}.{self.size}.{self.sha256}"
         return OutgoingMessage(b"", {**headers, PAYLOAD_HEADER: value}, content_type, sent_ms)
 
@@ -65,7 +65,7 @@ def manifest_in(properties: Properties) -> PayloadManifest | None:
 
 
 def without_own(properties: Properties) -> Properties:
-    """The properties that the application gave to a manifest's message."""
+    """Return the properties that the application set, without the manifest header."""
     headers = dict(properties.headers)
     headers.pop(PAYLOAD_HEADER, None)
     if not headers and properties.content_type is None:
@@ -74,6 +74,9 @@ def without_own(properties: Properties) -> Properties:
 
 
 def chunk_mark(payload: int, number: int, chunks: int = 0, sha256: str = "") -> str:
-    """The header of chunk `number`; `chunks` and `sha256`, both of the whole, for the last one."""
+    """Return the header value for chunk `number`.
+
+    For the last chunk, also pass the number of `chunks` and the `sha256` of the whole payload.
+    """
     mark = f"{payload:016x}.{number}"
     return f"{mark}.{chunks}.{sha256}" if chunks else mark

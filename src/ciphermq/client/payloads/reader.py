@@ -1,8 +1,8 @@
 """Reads a file object to its real end, or raises.
 
-A read that returns nothing is not always the end: a non-blocking pipe may only be empty for now,
-an HTTP response may have been cut off, and a file may have been truncated or rewritten. A sender
-that took any of these for the end would have a part confirmed as the whole.
+A read that returns nothing doesn't always mean the end: a non-blocking pipe may only be empty for
+now, an HTTP response may have been cut off, and a file may have been truncated or rewritten. A
+sender that mistook any of these for the end would send a part of the payload, and report success.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from ciphermq._common import limits
 from ciphermq.errors import UsageError
 
 _LONGEST_READ: Final = limits.MIB
-"""Bytes in one read. Files under /proc/sys refuse reads of several MiB."""
+"""The most bytes to request in one read. Files under /proc/sys refuse reads of several MiB."""
 _POLL_SECONDS: Final = 1.0
-"""Longest wait for a non-blocking file, after which a read notices that it has been closed."""
+"""The longest wait for a non-blocking file. Then we read again, in case the file was closed."""
 
 
 class Readable(Protocol):
@@ -34,17 +34,19 @@ class SourceReader:
     """Reads `file` from its present position. The calls block."""
 
     def __init__(self, file: Readable, name: str = "the file") -> None:
-        """`name` stands for the file in errors."""
+        """Wrap `file`. Error messages refer to it as `name`."""
         self._file = file
         self._name = name
         self._watch = _FileWatch.of(file)
         self._ended = False
 
     def read_some(self, size: int) -> bytes:
-        """Return 1 to `size` bytes, or none at the end and from then on.
+        """Return 1 to `size` bytes, or no bytes once the end is reached.
 
-        Raises `UsageError` if the bytes so far are not the whole source."""
-        if self._ended:  # a terminal would wait for more
+        Raises `UsageError` if the source has ended too early, or was rewritten meanwhile.
+        """
+        if self._ended:
+            # Don't read again after the end, because a terminal would wait for more input.
             return b""
         while (data := self._read(min(size, _LONGEST_READ))) is None:
             self._wait()
@@ -107,8 +109,11 @@ class _FileWatch:
 
     @classmethod
     def of(cls, file: object) -> _FileWatch | None:
-        """A watch for `file`, if its bytes are those of a regular file, unlike a `GzipFile`'s."""
-        # Not subclasses, which may decode what they read.
+        """Return a watch for `file`, or None unless it yields a regular file's bytes unchanged.
+
+        A `GzipFile`, for example, can't be watched.
+        """
+        # Subclasses are excluded, because they may decode what they read.
         plain = (io.FileIO, io.BufferedReader, io.BufferedRandom)
         if not isinstance(file, io.IOBase) or type(file) not in plain:
             return None

@@ -1,7 +1,8 @@
-"""Remembers how far a file was sent, so that a sender that was killed can go on.
+"""Remembers how much of a file was sent, so that a sender that was killed can resume.
 
-The record is a small file in the identity's directory ``uploads``, one for each file and its
-receivers. It is locked while a process sends the file; a second one sends a payload of its own.
+The record is a small file in the identity's directory ``uploads``. There is one for each
+combination of file, receivers and route. The record is locked while a process sends the file. A
+second process that sends the same file meanwhile sends a separate payload.
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ from ciphermq.client.payloads.content import FileContent, FileState
 from ciphermq.protocol import payload as naming
 
 PAYLOAD_CHUNK: Final = limits.MIB  # limit
-"""Bytes of a chunk, which is the only message of a batch. Half that size would take a tenth more
-CPU time, since each chunk is sealed and signed."""
+"""The size of a chunk in bytes. Each chunk is sealed and signed as its own batch, so half this size
+would take a tenth more CPU time.
+"""
 
 UPLOAD_RECORD: Final = 30 * limits.DAY  # limit
 """How long a sender remembers a file that it has not finished.
@@ -33,12 +35,12 @@ By then the broker has deleted the chunks.
 
 _DIRECTORY: Final = "uploads"
 _SAVED_EVERY: Final = 1.0
-"""Seconds between two notes on how far the file was read."""
+"""The minimum seconds between two writes of the reading progress to the record."""
 _MAX_RECORD: Final = 64 * limits.KIB
 
 
 class _Saved(msgspec.Struct):
-    """What the file holds, as JSON."""
+    """The content of a record file, which is stored as JSON."""
 
     path: str
     state: FileState
@@ -47,32 +49,34 @@ class _Saved(msgspec.Struct):
     """The payload's id, in hexadecimal."""
     piece_size: int
     read: int = 0
-    """This many bytes of the file were read…"""
+    """How many bytes of the file were read."""
     sha256: str = ""
-    """… and had this hash."""
+    """The hash of the first `read` bytes, in hexadecimal."""
     batch_id: str = ""
-    """The id of the manifest's batch, once that may have been sent."""
+    """The id of the manifest's batch, or empty if the manifest has certainly not been sent."""
 
 
 class UploadRecord:
-    """A payload that is being sent, from memory or a stream: nothing outlasts this process."""
+    """The state of a payload's upload, in memory only. Another process can't resume it."""
 
     resumed = False
-    """Whether another process began to send it."""
+    """Whether an earlier process began this upload."""
     lasts = False
-    """Whether another process can go on with it."""
+    """Whether the record is stored, so that a later process can resume the upload."""
 
     def __init__(self) -> None:
         self.payload = naming.new_id()
         self.piece_size = PAYLOAD_CHUNK
         self.batch_id = b""
-        """The id of the manifest's batch, once that may have been sent."""
+        """The id of the manifest's batch, or empty if the manifest has certainly not been sent."""
         self.begun = False
         """Whether the broker has a queue for the chunks."""
 
     def note_read(self, offset: int, digest: Any) -> bool:
-        """Note the hash (a `hashlib` object) of the first `offset` bytes. False when an earlier
-        process read other bytes."""
+        """Record the hash (a `hashlib` object) of the first `offset` bytes.
+
+        Returns False if an earlier process recorded another hash for these bytes.
+        """
         del offset, digest
         return True
 
@@ -81,11 +85,11 @@ class UploadRecord:
         self.batch_id = batch_id
 
     def close(self, *, done: bool) -> None:
-        """Forget the payload if it is `done`; otherwise a later process may go on."""
+        """Forget the upload if it is `done`. Otherwise a later process may resume it."""
 
 
 class FileRecord(UploadRecord):
-    """A file that is being sent, on disk."""
+    """The state of a file's upload, stored on disk so that a later process can resume it."""
 
     lasts = True
 
@@ -120,7 +124,7 @@ class FileRecord(UploadRecord):
 
     def _write(self) -> None:
         self._written = clock.source.monotonic()
-        # Without a record a killed sender starts again from the beginning, and that is all.
+        # A failed write is harmless: without the record, a killed sender just starts over.
         with suppress(OSError):
             data = msgspec.json.encode(self._saved)
             os.pwrite(self._fd, data, 0)
@@ -132,8 +136,9 @@ class FileRecord(UploadRecord):
         if self._open:
             self._open = False
             if done:
-                # A record that outlasted an error or a power cut would have the next call take
-                # this payload for its own, and send nothing. The payload was sent all the same.
+                # If the record survived, the next send of this file would take it for its own and
+                # send nothing. So we empty it durably before deleting it. Errors are ignored,
+                # because the payload was sent.
                 with suppress(OSError):
                     os.ftruncate(self._fd, 0)
                     system.sync_data(self._fd)
@@ -157,7 +162,8 @@ def open_record(
         disk.make_private_directory(directory)
         _prune(directory)
         descriptor = disk.claim(path)
-    except OSError:  # another process sends it, or the identity can't be written
+    except OSError:
+        # Another process is sending this file, or the identity's directory is read-only.
         return UploadRecord(), None
     old = _read(descriptor)
     if old is not None and old.state == content.state and old.piece_size <= limits.MAX_PLAINTEXT:
@@ -173,7 +179,7 @@ def _read(descriptor: int) -> _Saved | None:
         saved = msgspec.json.decode(os.pread(descriptor, _MAX_RECORD, 0), type=_Saved)
         int(saved.payload, 16)
         bytes.fromhex(saved.batch_id)
-    except UNDECODABLE:  # it is new, or was only half written
+    except UNDECODABLE:  # the record is new, or was only half written
         return None
     return saved
 

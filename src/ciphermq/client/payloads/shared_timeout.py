@@ -1,8 +1,8 @@
 """The timeout of everything that one sender's payloads wait for.
 
-The payloads share a connection, so the answer to one chunk may come only after the chunks of the
-others. An answer to any of them shows that the broker is there, and gives all of them the whole
-time again.
+The payloads share a connection, so one payload's chunk may be confirmed only after the chunks of
+the others. Any confirmation shows that the broker is responding, so it restarts the timeout for all
+payloads.
 """
 
 from __future__ import annotations
@@ -21,9 +21,11 @@ class SharedTimeout:
 
     @asynccontextmanager
     async def wait(self, unanswered: Callable[[], bool]) -> AsyncIterator[Callable[[], None]]:
-        """Time the block out while `unanswered` returns True.
+        """Apply the timeout to the block, but only while `unanswered` returns True.
 
-        That is checked now, at each answer, and when the block calls the function that it gets."""
+        The timeout restarts, and `unanswered` is checked, on entry, at each call of `answered`, and
+        whenever the block calls the function that is yielded to it.
+        """
 
         def renew() -> None:
             self._renew(timeout, unanswered)
@@ -37,7 +39,7 @@ class SharedTimeout:
                 del self._waits[timeout]
 
     def answered(self) -> None:
-        """The broker has confirmed something."""
+        """Restart all timeouts, because the broker has confirmed something."""
         for timeout, unanswered in self._waits.items():
             self._renew(timeout, unanswered)
 

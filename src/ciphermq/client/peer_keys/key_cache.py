@@ -1,6 +1,6 @@
 """Public keys of clients and groups: fetched from the broker, verified, and cached.
 
-A record that fails a check stops the send with the error of that check.
+If a key record fails verification, the send fails with that error.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ class _VerifiedKey(NamedTuple):
     expires_ms: int
     record: VerifiedRecord | VerifiedGroup
     crls: tuple[RevocationList, ...]
-    """The CRLs that were in use when it was asked for."""
+    """The CRLs that were in use when the key was fetched."""
     members: tuple[str, ...] = ()
     """The members, if this is a group's key."""
     exposed: bool = False
-    """Whether this is a group's key, and the holder of a revoked certificate has had it."""
+    """Whether this is a group's key that the holder of a revoked certificate has received."""
 
 
 class KeyCache:
@@ -53,12 +53,12 @@ class KeyCache:
         self._group_copies: dict[str, bytes] = {}
         self.discard = self._cache.discard
         self._warned: dict[str, int] = {}
-        """Record versions for which the warning about their expiry was logged, by client."""
+        """For each client or group, the record version whose expiry warning was already logged."""
 
     async def keys(self, clients: Sequence[str], retry: float = 0.0) -> list[ReceiverKey]:
         """The keys to seal to for these clients and groups.
 
-        `retry`: seconds for which to ask again while the broker answers `Unavailable`.
+        While the broker answers `Unavailable`, the request is retried for `retry` seconds.
 
         Raises `UnknownReceiver` or another `KeyRecordError`; `Unavailable`; `WaitTimeout` without a
         connection.
@@ -73,7 +73,7 @@ class KeyCache:
         return keys
 
     def last_record(self, client: str) -> VerifiedRecord | VerifiedGroup | None:
-        """The record behind the key that `keys` has just returned, unless it was discarded."""
+        """Return the cached record of `client`, or None if it was discarded or has expired."""
         cached = self._cache.get(client)
         return None if cached is None else cached.record
 
@@ -82,8 +82,11 @@ class KeyCache:
         return cached if cached is not None and self._is_current(cached) else None
 
     def _is_current(self, verified: _VerifiedKey) -> bool:
-        """False once any part of this client, such as a receiver, has seen a newer record, or a
-        newer CRL, which may revoke the certificate behind the key."""
+        """Return whether a cached key may still be used.
+
+        It may not once any part of this client, such as a receiver, has seen a newer record, or a
+        newer CRL, which may revoke the key's certificate.
+        """
         identity, record = self._context.identity, verified.record
         return verified.crls is identity.verifier.revocation_lists and not (
             identity.trust.is_superseded(
@@ -94,7 +97,8 @@ class KeyCache:
     async def _fetch_all(self, clients: Sequence[str], retry: float) -> list[ReceiverKey]:
         while True:
             found = await while_unavailable(lambda: asyncio.gather(*map(self._key, clients)), retry)
-            # While one key was fetched, a member may have been removed from the group of another.
+            # While we waited for one key, another key may have become outdated, for example because
+            # its group lost a member. Then we fetch again.
             if all(map(self._is_current, found)):
                 return [each.key for each in found]
 
@@ -111,8 +115,10 @@ class KeyCache:
         return cached
 
     async def _fetch(self, client: str) -> _VerifiedKey:
-        # The cache's own clock stands still while the machine is suspended. And after a jump ahead,
-        # the fetch waits for a connection, without which a wrong clock would date the batch.
+        # Limit the entry by the wall clock too, because the cache's monotonic clock stands still
+        # while the machine is suspended. This also forces a fetch after the wall clock jumps ahead.
+        # The fetch waits for a connection, so the clock can be checked against the broker's before
+        # a batch is dated with it.
         until_ms = now_ms() + self._lifetime_ms
         crls = self._context.identity.verifier.revocation_lists
         if ids.group_owner(client) is not None:
@@ -148,8 +154,8 @@ class KeyCache:
     async def speaks_for(self, client: str, name: str) -> bool:
         """Whether `client` is `name`, or a member in the record of the group `name`.
 
-        Raises as `keys` does if the record used for sealing doesn't list `client`, and the newest
-        record is unavailable.
+        If the cached record doesn't list `client`, the newest record is fetched, which raises as
+        `keys` does.
         """
         if client == name:
             return True

@@ -33,8 +33,9 @@ async def client_record(
 ) -> VerifiedRecord:
     """The newest key record of `client`, verified, and remembered as seen.
 
-    `retry`: whether to ask again, within the timeout for sending, while the broker answers
-    `Unavailable`. `awaited`: a record that the broker has lost is `Unavailable`, not unknown.
+    With `retry`, repeat the request while the broker answers `Unavailable`, up to the timeout for
+    sending. With `awaited`, a record that the broker has lost raises `Unavailable` instead of
+    `UnknownReceiver`.
 
     Raises `Unavailable`, `UnknownReceiver` or another `KeyRecordError`; `WaitTimeout` without a
     connection.
@@ -68,10 +69,12 @@ async def group_record(
     revoked_ms: int = 0,
     copies: dict[str, bytes] | None = None,
 ) -> VerifiedGroup:
-    """The newest record of `group`, fetched like `client_record`; `ended`: see
-    `group_records.verify`; `revoked_ms`: see `frames.KeyGet`.
+    """Fetch and verify the newest record of `group`, as `client_record` does for a client.
 
-    `copies` keeps the last answer for each group, which the broker then need not send again.
+    See `group_records.verify` for `ended`, and `frames.KeyGet` for `revoked_ms`.
+
+    `copies` caches the last record of each group, so that the broker need not resend an unchanged
+    record.
     """
     owner = group.partition("/")[0]
     unknown = (
@@ -93,10 +96,11 @@ async def group_record(
 
 
 async def refetching(context: ClientContext, name: str, fetch: Callable[[], Awaitable[T]]) -> T:
-    """The result of `fetch`, which asks for the record of `name` and verifies it.
+    """Call `fetch`, which fetches and verifies the record of `name`. Retry after a false rollback.
 
-    Another task or process of this identity may accept a newer record while the answer is on its
-    way. So an old record shows a rollback only if the newer one was known before the request.
+    Another task or process of this identity may accept a newer record while the broker's answer is
+    on its way. So an older record proves a rollback only if the newer one was known before the
+    request.
     """
     known_before = None
     while True:
@@ -134,9 +138,10 @@ async def _fetch(
         )
     except NotFound as error:
         raise UnknownReceiver(unknown) from error
-    if copies is not None:  # a copy is verified again, like any answer
+    if copies is not None:
+        # An empty answer means that our copy is current. The copy is verified like any answer.
         record = copies[name] = record or copy
-    # In threads: `accept` takes a lock, and reads and may write the trust file.
+    # `accept` runs in a thread, because it takes a lock, and reads and may write the trust file.
     try:
         return await in_thread(accept, record)
     except (RevocationListStale, ClockWrong):

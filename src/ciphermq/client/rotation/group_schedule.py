@@ -1,8 +1,9 @@
-"""The schedule of a group, which is its owner's.
+"""The key rotation of a group, which follows the schedule of the group's owner.
 
-The owner's first record in each period has a new key. A record with a new key leaves out the former
-keys whose retention is over. Records have no dates of former keys, and released clients must parse
-them, so each copy of the owner notes when it first found a key replaced. That is never too early.
+The owner's first record in each period has a new key, and leaves out the former keys whose
+retention is over. A record doesn't say when its former keys were replaced, and we can't add that
+because released clients must still parse it. So each copy of the owner's identity notes when it
+first saw that a key was replaced. That time may be late, but never too early.
 """
 
 from __future__ import annotations
@@ -38,27 +39,30 @@ class GroupSchedule:
         self._keys = keys
         self._schedule = keys.schedule
         self.record_days = keys.schedule.offline_days + 1
-        """The longest life of a record. The owner signs one every day."""
+        """The longest lifetime of a record, in days. The owner signs a new record every day."""
 
     def needs_new_key(self, record: GroupRecord) -> bool:
         """Whether a period has begun since `record` was signed."""
         return record.not_before_ms // DAY_MS < self._schedule.period_of(now_ms() // DAY_MS)
 
     def needs_former_key(self, record: GroupRecord | None) -> bool:
-        """Whether the owner opens `record` with another key than its current one. While such a
-        record is stored, that key can't be deleted."""
+        """Return whether the owner needs one of its former sealing keys to open `record`.
+
+        That key can't be deleted while the record is stored.
+        """
         own = None if record is None else record.member(self._context.name)
         secret = None if own is None else own.secret
         return secret is not None and secret.key_id != self._keys.current.key_id
 
     def is_past_retention(self, record: GroupRecord) -> bool:
-        """Whether the owner's key for `record` may have been deleted by the schedule."""
+        """Return whether the schedule may have deleted the owner's key that opens `record`."""
         return record.not_before_ms // DAY_MS < self._keys.first_day + self._schedule.every_days
 
     async def cut_off(self, group: str, replaced: Replaced) -> int:
-        """The time before which a key must have been replaced for a new record to leave it out."""
+        """Return the cut-off time: the next record drops the former keys replaced before it."""
         schedule, checked_ms = self._schedule, min(self._keys.checked_ms, now_ms())
-        # A key was in use for a period before it was replaced, and stays until the next rotation.
+        # A key was in use for one period before it was replaced, and can be dropped only at a later
+        # rotation. So we subtract two periods from the retention.
         days = max(self.record_days + 1, schedule.retention_days - 2 * schedule.every_days)
         due_ms = checked_ms - days * DAY_MS
         limit_ms = due_ms - (schedule.limit_days - schedule.retention_days) * DAY_MS
@@ -97,12 +101,14 @@ class GroupSchedule:
 
     @staticmethod
     def retained(former: Sequence[GroupKey], replaced: Replaced, cut_off_ms: int) -> list[GroupKey]:
-        """Those of the `former` keys that the next record keeps."""
+        """Return the `former` keys that the next record keeps."""
         return [key for key in former if replaced.get(_label(key), cut_off_ms) >= cut_off_ms]
 
     @staticmethod
     def dated(former: Sequence[GroupKey], replaced: Replaced, last: GroupRecord) -> dict[str, int]:
-        """The times of the `former` keys of the record that follows `last`."""
+        """Return when each of the `former` keys was replaced, for the record that follows
+        `last`.
+        """
         at_ms = max(now_ms(), last.not_before_ms)  # this machine's clock may be behind
         return {label: min(replaced.get(label, at_ms), at_ms) for label in map(_label, former)}
 

@@ -1,17 +1,18 @@
 """Deletes an identity's old sealing keys, when a client connects and every hour.
 
-A key can't be brought back, so three things must agree that its time is over:
+A deleted key can't be restored, so a key is deleted only if three conditions hold:
 
-1. Two clocks. This machine's time counts if the broker's clock says the same, and the process has
-   not seen it jump ahead. Otherwise the last such time counts, plus what the steady clock has
-   measured since: a broker that lies or stays away doesn't stop the deletion. A jump counts like
-   a restart once the broker has agreed with it for days, or at once if it corrects a clock that
-   was visibly behind at the start.
-2. Two checks. Each acts on the time of the one before, which is an hour ago at least. So after an
-   absence, receivers have an hour for what waits, and an Outbox's relay for its rows.
-3. The broker, which must have a newer record and report no waiting message that may need the key.
-   An incomplete answer keeps the key, and so can an Outbox (`outbox_holds`), but only until the
-   hard limit. That follows from the key's day and the schedule alone, so it also holds for a
+1. Two clocks agree. This machine's time is trusted if the broker's clock shows the same time, and
+   the process has not seen it jump ahead. Otherwise we use the last trusted time, plus what the
+   steady clock has measured since. So a broker that lies or is unavailable can't stop the deletion.
+   A jump ahead is accepted once the broker has agreed with it for days, or at once if it corrects a
+   clock that was visibly behind at the start.
+2. Two checks agree. Each check uses the time of the previous check, which is about an hour ago or
+   more. So after downtime, receivers have an hour to open the waiting messages, and an Outbox's
+   relay has an hour for its rows.
+3. The broker has a newer key record, and reports no waiting message that may need the key. An
+   incomplete answer keeps the key, and so can an Outbox (`outbox_holds`), but only until the hard
+   limit. The hard limit depends only on the key's day and the schedule, so it also applies to a
    program that closes before the broker has answered.
 """
 
@@ -34,35 +35,37 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 
 _EARLY_MS: Final = 3 * 3_600_000
-"""A key is due this long before its retention ends: deleting it takes two hourly checks, and a
-sender's clock may be behind."""
+"""A key is due for deletion this long before its retention ends. Deleting it takes two hourly
+checks, and a sender's clock may be behind.
+"""
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 
 _JUMP_DAYS: Final = 3
-"""How long both clocks must stay with a jump ahead before it counts. A correction looks like a
-fault, and a fault may last for a weekend."""
+"""For how many days both clocks must agree on a jump ahead before it is accepted. A corrected clock
+looks like a faulty one, and a fault may go unnoticed for a weekend.
+"""
 
 _log = get_logger("client")
 
 
 class _KeyHold(NamedTuple):
-    """Why keys are still needed."""
+    """A reason to keep keys that are due for deletion."""
 
     day: int
-    """The first day whose key is."""
+    """The day of the oldest key that is still needed."""
     reason: str
     holds_files: bool = True
-    """Whether the keys from before the schedule are needed too, whose days are unknown."""
+    """Whether the key files from before the schedule, whose days are unknown, are needed too."""
 
 
 class _ClockJump(NamedTuple):
-    """A jump ahead that the broker's clock agrees with."""
+    """A jump ahead of this machine's clock, which the broker's clock agrees with."""
 
     steady: clock.SteadyClock
-    """Gives the time as it is since the jump."""
+    """A steady clock that started at the time after the jump."""
     seen_ms: int
-    """When the jump was first seen, by that clock."""
+    """When the jump was first seen, according to `steady`."""
 
 
 class KeyRetention:
@@ -75,16 +78,16 @@ class KeyRetention:
         certified_ms = dates.to_ms(context.identity.certificate.not_valid_before_utc)
         known_ms = max(keys.checked_ms, certified_ms)
         self._started_before_ms = known_ms if self._steady() < known_ms - _SKEW_MS else None
-        """A time that the identity had seen, and that the clock was behind at the start."""
+        """The latest time that the identity had seen, if the clock was behind it at the start."""
         self._unconfirmed_ms = max(0, self._steady() - known_ms)
-        """How much of the steady clock's time nobody has confirmed."""
+        """How far the steady clock is ahead of the time that has been confirmed."""
         self._jump: _ClockJump | None = None
         self._interrupted_ms: int | None = None
-        """The time that a cancelled check was acting on."""
+        """The time that a cancelled check was using, or None if no check was cancelled."""
         self._alerted: dict[str, int] = {}
-        """By message, the day on which it was last logged."""
+        """For each warning, the day on which it was last logged."""
         self._overdue_ms: int | None = None
-        """Since when this process has found keys that are due, by the steady clock."""
+        """When this process first found keys overdue, by the steady clock, or None if none are."""
         self._sealed_day: int | None = None
         """The day of the oldest message that waited at the last check."""
 
@@ -100,7 +103,8 @@ class KeyRetention:
     async def check_without_broker(self) -> None:
         """Delete the keys that have reached the hard limit, when the client closes early.
 
-        A broker could otherwise keep a brief program's keys for ever, by answering too slowly.
+        Otherwise a broker could make a short-lived program keep its keys forever, by answering too
+        slowly.
         """
         checked_ms = self._interrupted_ms or await self._note_check()
         if checked_ms is not None and self._has_due_keys(checked_ms):
@@ -108,7 +112,7 @@ class KeyRetention:
             await self._delete(checked_ms, [_KeyHold(0, reason)])
 
     def _is_overdue(self) -> bool:
-        """Whether keys have been due for longer than deleting takes, for whatever reason."""
+        """Return whether keys have been due for longer than deleting them normally takes."""
         keys, steady_ms = self._keys, self._steady()
         if self._oldest_used_day() >= _first_retained(clock.now_ms(), keys.schedule.retention_days):
             self._overdue_ms = None
@@ -117,10 +121,11 @@ class KeyRetention:
         return self._overdue_ms is not None and steady_ms - self._overdue_ms >= _EARLY_MS
 
     def _first_used_day(self) -> int:
-        """The day of the oldest derived key that senders may have had.
+        """Return the day of the oldest derived key that senders may have used.
 
-        The first seed begins a hard limit before the schedule, in case another copy began earlier.
-        Those keys are held and deleted like others, but are no cause for an alert.
+        The first seed is backdated by the maximum retention, in case another copy of the identity
+        began its schedule earlier. The backdated keys are kept and deleted like the others, but
+        cause no alert.
         """
         keys = self._keys
         begun = max(keys.file_days, default=None)
@@ -131,7 +136,7 @@ class KeyRetention:
         return max(keys.first_day, keys.schedule.period_of(begun))
 
     def _oldest_used_day(self) -> int:
-        """`_first_used_day`, or the last day of an older key file."""
+        """Return the day of the oldest key that senders may have used, including key files."""
         return min([self._first_used_day(), *self._keys.file_days])
 
     async def _check(self) -> None:
@@ -156,7 +161,11 @@ class KeyRetention:
         return keys.oldest_day < _first_retained(checked_ms, keys.schedule.retention_days)
 
     def _warn_of_postdated_seed(self) -> None:
-        """Earlier keys can't be derived, and a new seed would lock the other copies out."""
+        """Warn if the seed begins in the future, because the key can't rotate until then.
+
+        We can't repair this here: keys from before a seed's day can't be derived, and a new seed
+        would lock out the other copies of the identity.
+        """
         now_ms, begin_ms = clock.now_ms(), self._keys.seed_day * DAY_MS
         if begin_ms > now_ms + DAY_MS and self._broker_agrees(now_ms):
             self._alert(
@@ -193,7 +202,7 @@ class KeyRetention:
             )
 
     def _confirmed_ms(self) -> int:
-        """A time that has passed for sure, unless two clocks are wrong alike."""
+        """Return a time that has certainly passed, unless both clocks are wrong in the same way."""
         self._follow_jump()
         steady_ms, told_ms = self._steady(), clock.now_ms()
         now_ms = min(steady_ms, told_ms)
@@ -210,7 +219,9 @@ class KeyRetention:
         return confirmed_ms
 
     def _follow_jump(self) -> None:
-        """Start the steady clock again after a jump ahead that counts."""
+        """Track a jump ahead of the clock, and restart the steady clock once the jump is
+        accepted.
+        """
         now_ms, jump = clock.now_ms(), self._jump
         if now_ms < self._steady() + _SKEW_MS or not self._broker_agrees(now_ms):
             self._jump = None
@@ -254,7 +265,10 @@ class KeyRetention:
         return holds
 
     async def _replace_record(self) -> None:
-        """Make sure that the broker gives out no former key, also if this client only sends."""
+        """If the broker has a key record of this client, register the current one.
+
+        Otherwise the broker could go on handing out a former key of a client that only sends.
+        """
         context = self._context
         await in_thread(context.identity.key_record, clock.now_ms())
         try:
@@ -275,5 +289,5 @@ class KeyRetention:
 
 
 def _first_retained(now_ms: int, days: int) -> int:
-    """The first day whose key is less than `days` old."""
+    """Return the oldest day whose key is still kept with a retention of `days`."""
     return (now_ms + _EARLY_MS) // DAY_MS - days + 1

@@ -1,10 +1,10 @@
-"""Asks the broker for the oldest message that waits, whose key must not be deleted yet.
+"""Asks the broker for the oldest waiting message, because its key must not be deleted yet.
 
 A deleted key can't be brought back, so an incomplete answer counts as a message that needs every
 key.
 
-A hostile broker gains little by a lie. It can lose messages anyway, and the hard limit of the
-retention bounds how long it can keep a key alive.
+A hostile broker gains little by lying. It can lose messages anyway, and the maximum retention
+limits how long it can make a client keep a key.
 """
 
 from __future__ import annotations
@@ -29,9 +29,13 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 
 _SURVEY_TIMEOUT: Final = 300.0
-"""Seconds for all requests together, so that endless answers can't delay the hard limit."""
+"""The timeout for all requests together, so that a broker can't delay a deletion by answering
+endlessly.
+"""
 _OVERLAP: Final = 20
-"""Queues that two pages of the listing share. Without them, deleting one would hide another."""
+"""How many queues two consecutive pages of the listing share. Without an overlap, deleting a queue
+between two requests would shift another queue out of the listing.
+"""
 
 
 class OldestWaiting(NamedTuple):
@@ -48,7 +52,9 @@ class _ListedQueue(msgspec.Struct):
     messages_unacked: int = 0
     messages_delayed: int = 0
     oldest_sealed_ms: int | None = None
-    """0: nothing waits. None: the broker is of a release that doesn't report it."""
+    """When the oldest waiting message was sealed. It is 0 if nothing waits, and None if the broker
+    is too old to report it.
+    """
     sealed_complete: bool = False
 
     @property
@@ -70,8 +76,10 @@ class _PeekedBatch(msgspec.Struct):
 async def oldest_waiting(
     context: ClientContext, concerns: Callable[[str], bool], since_ms: int
 ) -> OldestWaiting | None:
-    """The oldest message, in the queues that this client may see, for a receiver that `concerns`
-    accepts. Those from before `since_ms` don't count: their keys are gone.
+    """Return the oldest waiting message for a receiver that `concerns` accepts, or None.
+
+    Only the queues that this client may see are searched. Messages from before `since_ms` are
+    ignored, because their keys are already deleted.
 
     Raises a `CipherMQError` when the broker doesn't say, or its answer is incomplete.
     """
@@ -113,7 +121,10 @@ async def _queues(context: ClientContext, since_ms: int) -> AsyncIterator[_Liste
 async def _oldest_in(
     context: ClientContext, queue: _ListedQueue, concerns: Callable[[str], bool], since_ms: int
 ) -> int:
-    """When the oldest message of a queue that counts was sealed, at the earliest; 0: none waits."""
+    """Return the earliest time at which a relevant message in `queue` may have been sealed.
+
+    Returns 0 if no relevant message waits.
+    """
     if ids.group_owner(queue.name) not in (None, context.name) and not concerns(queue.name):
         return 0
     reported_ms = queue.oldest_sealed_ms
@@ -121,13 +132,15 @@ async def _oldest_in(
         raise _incomplete(queue)
     if reported_ms == 0 or (reported_ms is None and not (queue.batches or queue.messages)):
         return 0
-    # The broker's time is that of all receivers, so only the batches show if none of them counts.
+    # The reported time covers messages for all receivers. Only the batches themselves can show that
+    # none of them concerns us.
     batches = await _all_batches(context, queue)
     times = [
         batch.created_ms
         for batch in batches
         if batch.created_ms >= since_ms and any(map(concerns, batch.receivers))
-        # Otherwise any client of the CA could keep a key until its hard limit.
+        # Ignore dead letters from senders that we don't accept. Otherwise any client of the CA
+        # could make us keep a key until its hard limit.
         if batch.dead is None or batch.dead.reason != SenderNotAllowed.code
     ]
     if reported_ms is None:
@@ -149,7 +162,8 @@ async def _all_batches(context: ClientContext, queue: _ListedQueue) -> list[_Pee
     except (AccessRefused, NotFound):
         return []
     batches = msgspec.convert(rows, list[_PeekedBatch])
-    # Missing messages may have moved to a queue that was listed as empty.
+    # If messages are missing, they may have moved to a queue that was listed as empty. So the
+    # batches can't be trusted to be complete.
     has_all = sum(batch.messages for batch in batches) >= queue.messages
     return batches if has_all and len(batches) < limits.MAX_PEEK else []
 

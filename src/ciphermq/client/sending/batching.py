@@ -1,9 +1,10 @@
 """Decides which messages share a batch, without a clock and without a connection.
 
-`Batcher` is for messages that are sent one by one. A single message goes at once. Messages that
-arrive while others are unconfirmed go together, as soon as they are as many as those. A full batch
-goes whenever the window has capacity, and so does one with a message that takes half of it. So a
-few messages have the least delay, many cost the least work, and there is nothing to configure.
+`Batcher` is for messages that are sent one by one. A single message is sent at once. Messages that
+arrive while others are unconfirmed are held back until at least as many wait as are unconfirmed,
+and are then sent together. A full batch is sent whenever the window has capacity, and so is a batch
+in which one message takes half the space. So latency is low for a few messages, the cost is low for
+many, and there is nothing to configure.
 """
 
 from __future__ import annotations
@@ -15,12 +16,14 @@ from ciphermq._common import limits
 from ciphermq.protocol.body import HEAD_SIZE
 
 EXPIRY_GRAIN: Final = 1.0  # limit
-"""Messages whose times to live end within this time share a batch, and expire with the first of
-them."""
+"""Messages that expire within this time of each other may share a batch. The batch expires with the
+first of them.
+"""
 
 DUE_GRAIN: Final = 0.1  # limit
-"""Messages that become due within this time share a batch, and are delivered with the last of
-them."""
+"""Messages that become due within this time of each other may share a batch. The batch is delivered
+when the last of them is due.
+"""
 
 
 _GRAIN_MS: Final = int(EXPIRY_GRAIN * 1000)
@@ -28,21 +31,21 @@ _DUE_GRAIN_MS: Final = int(DUE_GRAIN * 1000)
 
 
 class BatchItem:
-    """What a batch holds as a whole: one message, or several that were stored together."""
+    """A unit that is never split across batches: one message, or several stored together."""
 
     __slots__ = ("count", "due_ms", "expires_ms", "group", "size")
 
     def __init__(self, size: int, expires_ms: int = 0, count: int = 1, due_ms: int = 0) -> None:
         self.size = size
-        """Its bytes in the plaintext."""
+        """The item's size in the batch's plaintext, in bytes."""
         self.expires_ms = expires_ms
-        """0: never."""
+        """When the item expires, or 0 for never."""
         self.count = count
-        """Messages."""
+        """The number of messages in the item."""
         self.due_ms = due_ms
-        """When it may first be delivered; 0: at once."""
+        """When the item may first be delivered, or 0 for at once."""
         self.group: BatchGroup[Any] | None = None
-        """The batch in which it waits; None before and after."""
+        """The group in which the item waits, or None while it is not in a `Batcher`."""
 
 
 T = TypeVar("T", bound=BatchItem)
@@ -58,15 +61,19 @@ class BatchGroup(Generic[T]):
         self.count = first.count
         self.size = HEAD_SIZE + first.size
         self.expires_ms = first.expires_ms
-        """When the batch expires: with its first message to expire, so that none lives too long; 0:
-        never."""
+        """When the batch expires, or 0 for never. This is the earliest expiry among its messages,
+        so that none lives too long.
+        """
         self._latest_ms = first.expires_ms
         self.due_ms = self._due_first_ms = first.due_ms
-        """When the batch is delivered: with its last message to become due, so that none is early;
-        0: at once."""
+        """When the batch is delivered, or 0 for at once. This is the latest due time among its
+        messages, so that none arrives early.
+        """
 
     def add(self, item: T, max_bytes: int, max_messages: int) -> bool:
-        """Add `item` if its size and expiry fit. Returns whether they did."""
+        """Add `item` if its size, expiry and due time fit this batch. Return whether it was
+        added.
+        """
         expires_ms = item.expires_ms
         if (
             self.size + item.size > max_bytes
@@ -88,8 +95,10 @@ class BatchGroup(Generic[T]):
         return True
 
     def _delay(self, due_ms: int, expires_ms: int) -> bool:
-        """Extend the batch's delay for a message that is due at `due_ms`, if that is close enough.
-        Returns whether it was."""
+        """Extend the batch's delay to cover `due_ms`, and return whether that was possible.
+
+        The due times must be close together, and the batch must be due before it expires.
+        """
         first_ms, last_ms = min(self._due_first_ms, due_ms), max(self.due_ms, due_ms)
         if not first_ms or last_ms - first_ms > _DUE_GRAIN_MS or 0 < expires_ms <= last_ms:
             return False
@@ -105,7 +114,7 @@ class Batcher(Generic[T]):
         max_bytes: int = limits.SEND_BATCH,
         max_messages: int = limits.MAX_BATCH_MESSAGES,
     ) -> None:
-        """A message larger than `max_bytes` gets its own batch."""
+        """Create a batcher. A message larger than `max_bytes` gets a batch of its own."""
         self._max_bytes = max_bytes
         self._max_messages = max_messages
         self._full: deque[BatchGroup[T]] = deque()
@@ -122,7 +131,8 @@ class Batcher(Generic[T]):
             if group is not None:
                 self._full.append(group)
             group = self._open = BatchGroup(item)
-        if item.size * 2 > self._max_bytes:  # sharing a batch would save this message little
+        if item.size * 2 > self._max_bytes:
+            # A message this large gains little from waiting for others, so we close its batch.
             self._full.append(group)
             self._open = None
         item.group = group
@@ -130,7 +140,7 @@ class Batcher(Generic[T]):
         self.count += item.count
 
     def discard(self, item: T) -> bool:
-        """Remove a message; False when it has been taken already."""
+        """Remove a message. Return False if `take` has already returned it in a batch."""
         group = item.group
         if group is None:
             return False
@@ -143,8 +153,11 @@ class Batcher(Generic[T]):
         return True
 
     def take(self, unconfirmed: int = 0) -> BatchGroup[T] | None:
-        """The next batch: a full one, or else the waiting messages if they are at least as many as
-        the `unconfirmed` ones."""
+        """Remove and return the next batch, or None if no batch is ready.
+
+        A full batch is always ready. A partial batch is ready once it has at least as many messages
+        as are `unconfirmed`.
+        """
         group: BatchGroup[T] | None = None
         while self._full and not group:
             group = self._full.popleft()

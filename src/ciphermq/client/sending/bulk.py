@@ -1,11 +1,12 @@
 """Sends many messages from any iterable.
 
-Nothing is created or awaited for a single message: they are split into batches by their sizes, and
-only batches are awaited.
+No future is created for a single message. The messages are split into batches by size, and only the
+batches are awaited.
 
-Where all messages exist already, a batch goes when it is full. Where they are written one after the
-other (`prompt`), they go as soon as they are at least as many as those that are unconfirmed: a
-single line does not wait for a thousand more, and many lines still fill their batches.
+Normally a batch is sent when it is full. For messages that arrive over time, such as lines of
+input, there is the `prompt` mode: waiting messages are sent as soon as there are at least as many
+as are unconfirmed. So a single line doesn't wait for a thousand more, and many lines still fill
+their batches.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class BulkSend:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> None:
-        """`prompt`: a message waits for others only while more are unconfirmed."""
+        """With `prompt`, send a partial batch once it has as many messages as are unconfirmed."""
         self._publisher = publisher
         self._stream = stream
         self._sealer = sealer
@@ -67,7 +68,7 @@ class BulkSend:
         self._at = at
         self._confirmed = 0
         self._unconfirmed: dict[int, InFlightBatch] = {}
-        """By their number in the order of sending."""
+        """The unconfirmed batches, keyed by their position in the order of sending."""
         self._unconfirmed_messages = 0
         self._sent = 0
         self._numbered = False
@@ -85,7 +86,8 @@ class BulkSend:
                         break
             await self._wait_confirmed()
         except Exception:
-            # `messages` itself failed, or one can't be sent: those sent before still count.
+            # The iterable has raised, or a message can't be sent. The batches that were already
+            # sent are still valid, so we wait for their confirmations.
             await self._wait_confirmed()
             raise
         except BaseException:
@@ -122,13 +124,13 @@ class BulkSend:
                 what=f"a batch of {body.count} message{'s' if body.count > 1 else ''}",
                 due_ms=due,
             )
-        # Sealing blocks the event loop: let it write what is ready.
+        # Sealing blocks the event loop. Yield, so that the loop can write the batch.
         await asyncio.sleep(0)
 
     def _done(
         self, number: int, count: int, confirmed: Callable[[], None], error: BaseException | None
     ) -> None:
-        """A batch of `count` messages is confirmed, or never will be."""
+        """Record the outcome of a batch of `count` messages: confirmed, or failed with `error`."""
         self._unconfirmed.pop(number, None)
         self._unconfirmed_messages -= count
         self._batch_done.set()
@@ -147,8 +149,8 @@ class BulkSend:
                 yield body
         for body in splitter.rest():
             if self._numbered:
-                # The last batch names all others as confirmed, so that their loss is noticed even
-                # if nothing follows.
+                # Wait, so that the last batch can list all earlier ones as confirmed. A receiver
+                # then notices their loss even if no further batch follows.
                 await self._wait_confirmed()
             yield body
 
@@ -156,7 +158,8 @@ class BulkSend:
         splitter, source = BatchSplitter(self._batch_bytes), aiter(chunks)
         coming = asyncio.ensure_future(_next_of(source))
         try:
-            # A caller that waits for the next line must get a refusal before that is written.
+            # Check for a failed batch while we wait for input, so that the caller learns of a
+            # refusal without having to supply another message.
             while self._error is None:
                 self._batch_done.clear()
                 if splitter.waiting >= self._unconfirmed_messages:
@@ -197,7 +200,7 @@ async def _next_of(source: AsyncIterator[Chunk]) -> Chunk | None:
 
 
 async def chunks_of(messages: Messages) -> AsyncIterator[Chunk]:
-    """`messages` in chunks, to keep the work for a single one small."""
+    """Yield `messages` in lists, which keeps the overhead for each message small."""
     if isinstance(messages, AsyncIterable):
         chunk = []
         async for message in messages:

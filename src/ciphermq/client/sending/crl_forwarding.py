@@ -2,8 +2,9 @@
 
 A hostile broker can withhold a newer CRL, and with it a revocation. So a sender adds its CRL to the
 first batch for each receiver. That batch is visibly larger, and the broker can drop it, so the CRL
-goes again after 1, 2, 4 … batches, and on each day on which the client sends. A broker that drops
-all larger batches is detected by the CRL's number, which every batch carries if that setting is on.
+is sent again after 1, 2, 4 … batches, and on each day on which the client sends. If the broker
+drops all larger batches, the receiver can still notice from the CRL number, which every batch
+carries if that setting is on.
 """
 
 from __future__ import annotations
@@ -18,14 +19,15 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.protocol.body import Body
 
 MAX_FORWARDED_CRL: Final = 8 * limits.KIB
-"""A CRL that a client sends inside a batch: some 150 revoked certificates. In base64 it leaves a
-third of `MAX_PROPERTIES` for the first message's own headers."""
+"""The largest CRL that a client sends inside a batch: about 150 revoked certificates. In base64, it
+leaves a third of `MAX_PROPERTIES` for the first message's own headers.
+"""
 
 
 _AGAIN_MS: Final = limits.DAY * 1000
 
 _MAX_RECEIVERS: Final = 50_000
-"""Receivers whose batches are counted. A forgotten one only gets the CRL again."""
+"""The most receivers to track. Forgetting a receiver is harmless: it just gets the CRL again."""
 
 
 def is_forwarded(crl: RevocationList) -> bool:
@@ -34,8 +36,11 @@ def is_forwarded(crl: RevocationList) -> bool:
 
 
 def crl_numbers_to_send(identity: Identity) -> dict[str, int]:
-    """The CRL numbers that this identity's batches carry, by CA. Receivers of releases that don't
-    know the header pass it to their application, so the CA or the identity must switch it on."""
+    """Return the CRL numbers that this identity's batches carry, by CA.
+
+    Receivers of older releases don't know the header, and pass it to their application. So it is
+    sent only if the CA or the identity switches it on.
+    """
     return {
         crl.issuer_id: crl.number
         for crl in identity.verifier.revocation_lists
@@ -45,7 +50,7 @@ def crl_numbers_to_send(identity: Identity) -> dict[str, int]:
 
 @dataclass(slots=True)
 class _Forwarded:
-    """One CRL at one receiver."""
+    """Tracks the forwarding of one CRL to one receiver."""
 
     number: int
     batches: int = 0
@@ -62,7 +67,7 @@ class CrlForwarding:
 
     def __init__(self) -> None:
         self._forwarded: dict[tuple[str, str], _Forwarded] = {}
-        """By receiver and CA."""
+        """The forwarding state, keyed by receiver and CA."""
 
     def add_to(
         self, body: Body, receivers: Sequence[str], crls: Sequence[RevocationList], now_ms: int
@@ -74,7 +79,9 @@ class CrlForwarding:
             due = any(state.is_due(now_ms) for state in states)
             if due:
                 if added or (fuller := body.with_crl(crl.der)) is None:
-                    continue  # this batch is not counted, so the next one is due as well
+                    # The CRL can't go into this batch. We don't count the batch, so the CRL stays
+                    # due.
+                    continue
                 body, added = fuller, True
             for state in states:
                 state.batches += 1

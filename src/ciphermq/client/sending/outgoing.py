@@ -42,7 +42,7 @@ def as_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
 
 
 def checked_message(message: OutgoingMessage) -> OutgoingMessage:
-    """A message that the application has built, whose fields nothing has checked so far."""
+    """Return a checked copy of an `OutgoingMessage` that the application has built itself."""
     return OutgoingMessage(
         as_bytes(message.payload),
         as_headers(message.headers),
@@ -69,7 +69,7 @@ def outgoing_message(
 
 
 def expiry_ms(sent_ms: int, ttl: Seconds | None) -> int:
-    """When a message that lives `ttl` seconds expires; 0: never."""
+    """Return when a message with a time to live of `ttl` expires, or 0 if `ttl` is None."""
     if ttl is None:
         return 0
     ttl = arguments.seconds("ttl", ttl)
@@ -79,10 +79,10 @@ def expiry_ms(sent_ms: int, ttl: Seconds | None) -> int:
 
 
 def due_ms(sent_ms: int, delay: Seconds | None, at: datetime | None, expires_ms: int = 0) -> int:
-    """When a message sent at `sent_ms` is due that waits for `delay` seconds or until `at`.
+    """Return when a message sent at `sent_ms` is due: after `delay` seconds, or at `at`.
 
-    0 if it may be delivered at once, as when `at` is in the past. A time without a time zone is
-    local time. Raises `UsageError` for a delay that makes no sense, and for a message that would
+    Returns 0 if the message may be delivered at once, as when `at` is in the past. A time without a
+    time zone is local time. Raises `UsageError` for an invalid delay, and for a message that would
     expire before it is due.
     """
     if delay is None and at is None:

@@ -1,8 +1,8 @@
 """Sends several large payloads from memory at the same time, and their manifests in order.
 
-A payload takes three answers of the broker, one after the other, so one at a time would leave both
-ends idle. The chunks may arrive in any order; the manifests are sent in
-the order in which the application sent them.
+Sending a payload takes three round trips to the broker, so sending one at a time would leave both
+ends idle. The chunks may arrive in any order, but the manifests are sent in the order in which the
+application sent the payloads.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ from ciphermq.client.sending.publisher import PublishStream
 from ciphermq.protocol.message import OutgoingMessage
 
 PAYLOADS_AT_ONCE: Final = 16 * limits.MIB  # limit
-"""A sender sends this many bytes of payloads from memory at the same time, or one larger payload.
-The first megabytes keep sender and broker busy; the rest is for payloads of different sizes."""
+"""How many bytes of in-memory payloads a sender sends concurrently. A single payload may be larger.
+The first megabytes keep sender and broker busy, and the rest allows for payloads of different
+sizes.
+"""
 
 
 class PayloadPoster:
     """The payloads that one `Sender` sends from memory."""
 
     def __init__(self, payloads: PayloadSender, manifest_stream: PublishStream) -> None:
-        """`manifest_stream`: the stream of the manifests."""
+        """Send with `payloads`, and publish the manifests in order on `manifest_stream`."""
         self._payloads = payloads
         self._manifest_stream = manifest_stream
         self._under_way: dict[asyncio.Task[str], int] = {}
@@ -37,7 +39,8 @@ class PayloadPoster:
     async def wait_for_capacity(self, size: int) -> None:
         """Wait until a payload of `size` bytes may be sent beside the others.
 
-        This has no timeout: the earlier payloads have one for each chunk, and may take hours.
+        This wait has no timeout. The earlier payloads may take hours, and each of their chunks has
+        its own timeout.
         """
         async with self._lock:
             while self._under_way:

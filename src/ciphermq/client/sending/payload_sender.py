@@ -46,10 +46,10 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import OutgoingMessage
 
 ByteProgress = Callable[[int, int | None], object]
-"""Called with the bytes confirmed so far, and those of the whole, if they are known."""
+"""Called with the number of bytes confirmed so far, and the total size or None if unknown."""
 
 _CHANGES: Final = 3
-"""How often a file may change while it is sent."""
+"""How many attempts to make at sending a file that changes while it is sent."""
 _PAUSE: Final = 0.5
 """Seconds before a request is sent again."""
 _CLEANING: Final = 2.0
@@ -59,7 +59,7 @@ _log = get_logger("client")
 
 
 class _Changed(Exception):
-    """The file is not what it was when its first chunks were sent."""
+    """The file has changed since its first chunks were sent."""
 
 
 class PayloadSender:
@@ -75,7 +75,7 @@ class PayloadSender:
         timeout: Seconds,
         window: int,
     ) -> None:
-        """`timeout`: seconds without a confirmation after which sending fails."""
+        """Create the sender. Sending fails after `timeout` without any confirmation."""
         self._context = context
         self._publisher = publisher
         self._sealer = sealer
@@ -83,7 +83,9 @@ class PayloadSender:
         self._shared_timeout = SharedTimeout(to_seconds(timeout))
         self._window = window
         self.manifest_id: bytes | None = None
-        """The id of its only payload's manifest, if that was chosen beforehand."""
+        """A preset batch id for the manifest, or None. Only a sender of a single payload
+        sets it.
+        """
 
     def check(self, message: OutgoingMessage) -> None:
         """Raise `BatchTooLarge` when the message's headers leave no space for the manifest."""
@@ -98,9 +100,11 @@ class PayloadSender:
         progress: ByteProgress | None,
         due_ms: int = 0,
     ) -> str | None:
-        """Send a file with the properties of `message`, or go on with it after another process.
+        """Send a file with the properties of `message`, or resume an earlier process's upload.
 
-        Returns None, and has sent no message, if the file has become too small for chunks."""
+        Returns the message's id. Returns None, without sending a message, if the file has shrunk so
+        much that it needs no chunks.
+        """
         route = self._route
         for _ in range(_CHANGES):
             await self._check_all(content, message, ttl)
@@ -147,7 +151,7 @@ class PayloadSender:
     ) -> str:
         """Send content that no other process could resume, with the properties of `message`.
 
-        The message is sent when the tasks in `after` have ended.
+        The manifest is sent only after the tasks in `after` have ended.
         """
         record = UploadRecord()
         if self.manifest_id is not None:
@@ -190,7 +194,8 @@ class PayloadSender:
             refused = isinstance(error, Refused)
             if refused and not record.begun:
                 raise
-            # After a refusal, the manifest is certainly not stored.
+            # The chunks are useless if the manifest is certainly not stored: it was refused, or was
+            # never sent.
             useless = refused or not record.batch_id
             if useless and (not record.lasts or isinstance(error, _Changed)):
                 await self._discard(record.payload)
@@ -201,7 +206,7 @@ class PayloadSender:
     async def _check_all(
         self, content: Content, message: OutgoingMessage, ttl: Seconds | None
     ) -> None:
-        """Raise now what would otherwise be raised after hours of sending."""
+        """Check the arguments, the broker and the receivers' keys before a possibly long upload."""
         expiry_ms(0, ttl)
         self.check(message)
         await self._check_broker(content.size)
@@ -223,8 +228,11 @@ class PayloadSender:
             )
 
     async def _stored_chunks(self, record: UploadRecord, size: int) -> int | None:
-        """How many chunks the broker has; None when the message was sent, and its payload is not
-        needed any more. Makes the queue for the chunks, unless the message would be refused."""
+        """Declare the queue for the chunks, and return how many chunks the broker already has.
+
+        Returns None if an earlier process has sent the message, and its chunks are no longer
+        needed. If the broker would refuse the message, it refuses the declaration.
+        """
         queue = naming.queue_of(self._context.name, record.payload)
         stored = 0
         if record.resumed:
@@ -244,9 +252,11 @@ class PayloadSender:
                     "beginning",
                     queue=queue,
                 )
-        # The answer also means that the chunks which were counted are on disk.
+        # The broker's answer to the DECLARE below also confirms that the counted chunks are on
+        # disk.
         to = self._route
-        # An earlier process may have sent the message, by a route that is not there any more.
+        # If an earlier process may have sent the manifest, the broker must not check the route,
+        # because the route may have been removed since.
         route = (
             None
             if record.batch_id
@@ -258,7 +268,9 @@ class PayloadSender:
         return stored
 
     async def _ask(self, kind: type[frames.Request], **members: Any) -> Any:
-        """The answer to a request, which is sent again while the broker can't give one."""
+        """Send a request and return its answer. Retry until the timeout while it is
+        `Unavailable`.
+        """
         loop = asyncio.get_running_loop()
         end = loop.time() + self._shared_timeout.seconds
         while True:
@@ -270,8 +282,10 @@ class PayloadSender:
                 await asyncio.sleep(_PAUSE)
 
     async def _discard(self, payload: int) -> None:
-        """Delete the chunks of a payload that is abandoned before its manifest. If that fails, the
-        broker deletes them after some days."""
+        """Delete the chunks of a payload that was abandoned before its manifest was stored.
+
+        If this fails, the broker deletes them after some days.
+        """
         queue = naming.queue_of(self._context.name, payload)
         if self._context.connection.current is not None:
             with suppress(CipherMQError):
@@ -325,7 +339,9 @@ class PayloadSender:
             self._shared_timeout.answered()
             sealed.confirmed()
         except ConflictingDuplicate:
-            pass  # an earlier process has sent it, sealed anew
+            # An earlier process has stored this manifest. Ours differs only because it was
+            # resealed.
+            pass
         except TimeoutError:
             reason = f"the message was not confirmed within {self._shared_timeout.seconds:g} s"
             error = self._publisher.timeout_error(reason, stream, uncertain=batch.maybe_stored)
@@ -386,7 +402,10 @@ class _Upload:
         return PayloadManifest(record.payload, chunks, record.piece_size, self._read, digest)
 
     async def _send_all(self, stored: int, seal: SealChunk) -> int:
-        """Returns the number of chunks. Two are read ahead, to know which one is the last."""
+        """Send the chunks after the first `stored`, and return the total number of chunks.
+
+        We read two chunks ahead, to know which chunk is the last.
+        """
         payload = self._record.payload
         if stored:
             await self._content.reading(partial(self._skip, stored))
@@ -410,7 +429,7 @@ class _Upload:
         return number
 
     async def _read_next(self) -> bytes:
-        """The next chunk; empty after the end. A known end needs no other thread."""
+        """Return the next chunk, or no bytes at the end."""
         if self._read == self._content.size:
             return b""
         return await self._content.reading(self._next)
@@ -436,7 +455,8 @@ class _Upload:
 
     def _done(self, number: int, size: int, error: BaseException | None) -> None:
         self._flying.pop(number, None)
-        if isinstance(error, ResourceLimit):  # a stream, whose size was not known before
+        if isinstance(error, ResourceLimit):
+            # Only a stream gets here, because its size could not be checked in advance.
             error = BatchTooLarge(str(error))
         if error is not None:
             self._error = self._error or error

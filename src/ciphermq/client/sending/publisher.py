@@ -29,8 +29,9 @@ from ciphermq.errors import (
 from ciphermq.protocol.cmq2.frames import PublishFrame
 
 SEND_WINDOW_BYTES: Final = 8 * limits.MIB  # limit
-"""Bytes of unconfirmed batches above which a sender sends no further one. A batch's timeout runs
-while those before it cross the network: these take a minute at 1.1 Mbit/s."""
+"""The bytes of unconfirmed batches at which a sender stops sending more. A batch's timeout runs
+while earlier batches cross the network, and this much takes a minute at 1.1 Mbit/s.
+"""
 
 
 OnDone = Callable[[BaseException | None], None]
@@ -43,9 +44,10 @@ class PublishStream:
     def __init__(
         self, window: int, on_done: Callable[[], None] | None = None, *, for_callers: bool = False
     ) -> None:
-        """`window`: how many batches may be unconfirmed. `on_done` is called when one is done.
+        """Allow `window` unconfirmed batches. Call `on_done` when one is confirmed or fails.
 
-        `for_callers`: its errors go to the application, to which a refusal means "not stored".
+        Set `for_callers` if the stream's errors reach the application, which takes a refusal to
+        mean that the message is not stored.
         """
         self.for_callers = for_callers
         self.transient = False
@@ -55,9 +57,9 @@ class PublishStream:
         self._done = asyncio.Event()
         self._on_done = on_done
         self.unconfirmed = 0
-        """Batches that were sent and are not done."""
+        """The number of batches that were sent, and are neither confirmed nor failed."""
         self.unconfirmed_bytes = 0
-        """The sum of their sizes."""
+        """The total size of the unconfirmed batches."""
 
     def reserve(self) -> Self:
         """Return an async context manager that waits until the window has capacity for one more
@@ -103,20 +105,20 @@ class _WaitingSender(NamedTuple):
 class OrderedPublisher:
     """Publishes all of a client's batches, those of each stream in order.
 
-    A client has one, because the broker numbers publishes by connection. It is a
-    `reconnect.ConnectionListener`.
+    A client has a single publisher, because publishes are numbered per connection. The publisher is
+    a `reconnect.ConnectionListener`.
     """
 
     def __init__(self, connection: ReconnectingConnection, max_unconfirmed: int) -> None:
-        """`max_unconfirmed`: how many batches, unless the broker allows fewer."""
+        """Allow up to `max_unconfirmed` unconfirmed batches, unless the broker allows fewer."""
         self._connection = connection
         self._loop = asyncio.get_running_loop()
         self._window = PublishWindow(max_unconfirmed)
         self._waiting: dict[InFlightBatch, _WaitingSender] = {}
         self._current: BrokerConnection | None = None
-        """The connection of the window's unconfirmed batches."""
+        """The connection on which the window's unconfirmed batches were sent."""
         self._next: BrokerConnection | None = None
-        """The connection to use once those batches are answered."""
+        """The connection to switch to once all batches on the current one are answered."""
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
         connection.add_listener(self)
@@ -131,9 +133,12 @@ class OrderedPublisher:
         what: str = "the message",
         due_ms: int = 0,
     ) -> InFlightBatch:
-        """Send a batch after the earlier ones of its stream, and call `on_done` when it is stored,
-        refused for good or abandoned. After `timeout` seconds it is abandoned with an error that
-        calls it `what`. The broker delivers it at `due_ms`."""
+        """Send a batch after the earlier batches of its stream.
+
+        `on_done` is called when the batch is stored, finally refused, or abandoned. It is abandoned
+        after `timeout` seconds, with an error that refers to it as `what`. The broker delivers it
+        at `due_ms`.
+        """
         batch = InFlightBatch(stream, sealed, due_ms, stream.transient)
         timer = None
         if timeout is not None:
@@ -141,7 +146,8 @@ class OrderedPublisher:
         self._waiting[batch] = _WaitingSender(stream, on_done, timer)
         stream.unconfirmed += 1
         stream.unconfirmed_bytes += len(sealed)
-        if self._closed:  # it was being sealed meanwhile
+        if self._closed:
+            # The client was closed while this batch was being sealed.
             self._loop.call_soon(self.close)
             return batch
         self._window.add(batch)
@@ -151,15 +157,17 @@ class OrderedPublisher:
         return batch
 
     def abandon(self, batch: InFlightBatch, error: BaseException) -> None:
-        """The caller waits no longer: `on_done` gets `error`, and the batch isn't sent again. If it
-        was sent already, it may still be stored."""
+        """Stop waiting for `batch`: its `on_done` gets `error`, and it is not sent again.
+
+        If the batch was already sent, it may still be stored.
+        """
         self._window.abandon(batch)
         self._done(batch, error)
 
     def _done(self, batch: InFlightBatch, error: BaseException | None) -> None:
         waiting = self._waiting.pop(batch, None)
         if waiting is None:
-            return  # abandoned before
+            return  # the batch was abandoned earlier
         if waiting.timer is not None:
             waiting.timer.cancel()
         waiting.stream.batch_done(len(batch.sealed))
@@ -172,17 +180,17 @@ class OrderedPublisher:
         self.abandon(batch, self.timeout_error(reason, stream, uncertain=batch.maybe_stored))
 
     def refusal(self, stream: PublishStream | None) -> Refused | None:
-        """Why the broker refuses a stream's batches for now; None when it doesn't, or there is no
-        connection."""
+        """Return the temporary refusal that holds `stream` back, or None, as when disconnected."""
         return None if self._connection.current is None else self._window.refusal(stream)
 
     def timeout_error(
         self, reason: str, stream: PublishStream | None, *, uncertain: bool = False
     ) -> CipherMQError:
-        """The error after a timeout: `reason`, and what the caller waited for.
+        """Return the error for a timeout, whose message adds the likely cause to `reason`.
 
-        It is the broker's refusal if that is the cause; otherwise it is `WaitTimeout`. It is also
-        `WaitTimeout` if it is `uncertain` whether the message is or will be stored.
+        If the broker's refusal is the cause, the error has the refusal's type, and otherwise it is
+        a `WaitTimeout`. It is always a `WaitTimeout` if it is `uncertain` whether the message is or
+        will be stored.
         """
         connection, refusal = self._connection.current, self.refusal(stream)
         if connection is None:
@@ -206,8 +214,11 @@ class OrderedPublisher:
 
     @contextmanager
     def sending(self) -> Iterator[None]:
-        """Wrap a send that began while the client was open. If it then finds the connection closed,
-        that is no mistake of its caller, and a part of it may be stored."""
+        """Wrap a send, and raise `ConnectionLost` if the client is closed while it runs.
+
+        A `UsageError` would be wrong: the caller made no mistake, and a part of the send may be
+        stored.
+        """
         try:
             yield
         except UsageError as error:
@@ -231,7 +242,7 @@ class OrderedPublisher:
             seq, restart, batch = publish
             frame = PublishFrame(seq, restart, batch.sealed, batch.due_ms, batch.transient)
             transport.send(frame, urgent=len(self._waiting) == 1)
-        # The next event is `writable` or another connection, so no timer is needed.
+        # Nothing waits, or we must wait for `writable` or a new connection. No timer is needed.
         self._set_timer(None)
 
     def _set_timer(self, due: float | None) -> None:
@@ -242,8 +253,10 @@ class OrderedPublisher:
     # --- called by the connection ---------------------------------------------------------------
 
     def attach(self, connection: BrokerConnection) -> None:
-        """Publish on this connection once the former one has no unanswered batch: otherwise the
-        same batch could be on both, and later ones could overtake it."""
+        """Switch to `connection` once the previous connection has no unanswered batch.
+
+        Otherwise the same batch could be on both connections, and later batches could overtake it.
+        """
         connection.publisher = self
         self._next = connection
         if self._current is not None:
@@ -251,7 +264,7 @@ class OrderedPublisher:
         self._advance()
 
     def detach(self, connection: BrokerConnection) -> None:
-        """Send its unanswered batches again on the next connection."""
+        """Handle the end of `connection`: its unanswered batches are resent on the next one."""
         if connection is self._next:
             self._next = None
         if connection is self._current:
@@ -285,7 +298,7 @@ class OrderedPublisher:
             self._advance()
 
     def writable(self, connection: BrokerConnection) -> None:
-        """The connection can take more."""
+        """Continue sending, because the connection's write buffer has capacity again."""
         del connection
         self._send_next()
 
@@ -302,7 +315,7 @@ class OrderedPublisher:
         self._send_next()
 
     def _check_obstacles(self) -> None:
-        """Abandon the batches that this broker is too old for."""
+        """Abandon the batches that need a feature which this broker's release lacks."""
         connection = self._current
         if connection is None:
             return
@@ -313,14 +326,15 @@ class OrderedPublisher:
                 self.abandon(batch, self._final_error(batch, kind(which)))
 
     def _final_error(self, batch: InFlightBatch, error: CipherMQError) -> CipherMQError:
-        """The error for a batch that is not sent again, because of `error`.
+        """Return the error to report for a batch that has finally failed with `error`.
 
-        A refusal says nothing about an earlier attempt that had no answer: the batch may have
-        expired since, or its sender may have lost a right.
+        If an earlier attempt got no answer, a refusal doesn't prove that the batch is not stored:
+        it may have expired since, or its sender may have lost a right. An application then gets
+        `ConnectionLost`.
         """
         waiting = self._waiting.get(batch)
         for_caller = waiting is not None and waiting.stream.for_callers
-        # After a conflict the broker has other bytes under this id, and never these.
+        # A conflict leaves no doubt: the broker has other bytes under this id, so not ours.
         if not for_caller or not batch.maybe_stored or isinstance(error, ConflictingDuplicate):
             return error
         doubt = ConnectionLost(

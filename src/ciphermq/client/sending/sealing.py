@@ -1,7 +1,7 @@
 """Sealing a client's batches.
 
-A batch gets its id when it is sealed, and is sealed once: every connection sends the same bytes,
-which the broker knows by their id.
+A batch gets its id when it is sealed, and is sealed only once. Every attempt sends the same bytes,
+so the broker can deduplicate them by their id.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ from ciphermq.protocol.envelope import check_header_size
 from ciphermq.protocol.numbering import Numbering, Run
 
 _RECENT_ROUTES: Final = 256
-"""Prepared routes that outlive their senders. Requests, replies, Celery and many applications make
-a sender for each message."""
+"""How many prepared routes are cached after their senders are gone. Requests, replies, Celery and
+many applications create a new sender for each message.
+"""
 
 _token_log = get_logger("client.token")
 
@@ -40,7 +41,7 @@ class Route:
     __slots__ = ("exchange", "prepared", "routing_key", "stream", "to")
 
     def __init__(self, to: str | Iterable[str], exchange: str = "", routing_key: str = "") -> None:
-        """Raises `UsageError` for receivers that nothing can be sealed for."""
+        """Create the route. Raises `UsageError` for an invalid name or number of receivers."""
         self.to = (to,) if isinstance(to, str) else tuple(dict.fromkeys(to))
         """The receivers: clients and groups."""
         self.exchange = exchange
@@ -48,7 +49,7 @@ class Route:
         self.prepared: _PreparedRoute | None = None
         """What the `Sealer` has cached for this route."""
         self.stream: StreamNumbers | None = None
-        """The numbers of its messages, from the first on."""
+        """The numbering of this route's messages, or None until the first message is numbered."""
         for client in self.to:
             ids.check_receiver(client)
         if not 0 < len(self.to) <= limits.MAX_RECEIVERS:
@@ -67,8 +68,11 @@ class Route:
         routing_key: str,
         sender: str = "",
     ) -> Route:
-        """The route for the arguments of `Client.sender`: to inboxes, to a queue, or through an
-        exchange. Raises `BatchTooLarge` when its names don't fit a batch's header."""
+        """Return the route for the arguments of `Client.sender`.
+
+        It leads to the receivers' inboxes, to a queue, or through an exchange. Raises
+        `BatchTooLarge` if the names don't fit into a batch's header.
+        """
         to = arguments.names("to", to)
         if queue is not None and (exchange or routing_key):
             raise UsageError("messages go to a queue, or to an exchange with a key, not to both")
@@ -77,7 +81,8 @@ class Route:
             route = cls(to, exchange, arguments.name("routing_key", routing_key))
         else:
             route = cls(to, "", arguments.name("queue", queue))
-        # Not in the constructor: an Outbox that contains such a route must still open.
+        # The constructor doesn't check this, because an Outbox that already contains an oversized
+        # route must still open.
         check_header_size(
             route.to, sender=sender, exchange=route.exchange, routing_key=route.routing_key
         )
@@ -90,19 +95,22 @@ class SealedBatch(NamedTuple):
     batch_id: bytes
     data: bytes
     numbered: bool = False
-    """Whether it carries the numbering that was asked for."""
+    """Whether the batch carries message numbers."""
     confirmed: Callable[[], None] = lambda: None
     """To be called when the broker has confirmed it."""
 
 
 class _PreparedRoute:
-    """What a route's batches have in common: made and checked once, until anything changes."""
+    """What all batches of a route share. It is computed once, and reused while it `holds`."""
 
     def __init__(
         self, identity: Identity, route: Route, keys: list[ReceiverKey], now_ms: int
     ) -> None:
-        """Raises `CertificateError` or `ClockWrong` when receivers would refuse what this client
-        seals now."""
+        """Prepare `route` for sealing to `keys`.
+
+        Raises `CertificateError` or `ClockWrong` if receivers would refuse what this client seals
+        now.
+        """
         self._valid_ms = range(now_ms, identity.check(now_ms) + 1)
         self._verifier = identity.verifier
         self._lists = self._verifier.revocation_lists
@@ -111,7 +119,9 @@ class _PreparedRoute:
         self.forwarded_crls = tuple(filter(is_forwarded, self._lists))
         self.crl_numbers = crl_numbers_to_send(identity)
         self.numbered = numbers_messages(identity) and not ids.reply_queue_owner(route.routing_key)
-        """Replies are lost with a requester that has gone, which is no gap."""
+        """Whether messages are numbered. Replies never are, because a reply to a requester that has
+        gone is dropped, and that must not look like a gap.
+        """
         self.sealer = BatchSealer(
             sender=identity.name,
             signer=self.signer,
@@ -132,11 +142,11 @@ class _PreparedRoute:
 
 
 class Sealer:
-    """Seals for one client, in the event loop's thread: half a millisecond for a large batch.
+    """Seals one client's batches in the event loop's thread. A large batch takes about 0.5 ms.
 
-    Another thread would cost a fifth more and hardly run in parallel, since sealing holds the
-    interpreter's lock for most of the time. It is used only where a token signs, which waits for a
-    device.
+    Sealing in another thread would cost a fifth more, and would hardly run in parallel, because
+    sealing holds the GIL most of the time. A thread is used only if a hardware token signs, because
+    that waits for a device.
     """
 
     def __init__(self, context: ClientContext, key_cache: KeyCache) -> None:
@@ -162,9 +172,10 @@ class Sealer:
         *,
         batch_id: bytes | None = None,
     ) -> SealedBatch:
-        """Like `seal`, for the next messages of the route's stream, if this client numbers them.
+        """Like `seal`, but also number the messages if this client has numbering on.
 
-        Messages that expire or are delayed get no numbers: an honest broker drops or holds them.
+        Messages that expire or are delayed get no numbers. An honest broker drops or holds them,
+        which would look like a gap.
         """
         prepared = route.prepared or self._prepare(route, keys, now_ms())
         if not prepared.numbered or expires_ms or due_ms:
@@ -199,7 +210,7 @@ class Sealer:
         batch_id: bytes | None = None,
         numbering: Numbering | None = None,
     ) -> SealedBatch:
-        """Seal `body` to the `keys` of the route's receivers; `batch_id`: None for a new one.
+        """Seal `body` to the `keys` of the route's receivers. By default, `batch_id` is a new id.
 
         The batch goes without its `numbering` if that doesn't fit: see `Body.with_numbering`.
 
@@ -242,5 +253,5 @@ class Sealer:
                 if not warned:
                     _token_log.warning("sending waits for a token", reason=str(error))
                 warned = True
-            # Sealed again under the same id: the unsigned batch was never sent.
+            # The unsigned batch was never sent, so it is safe to seal again under the same id.
             await asyncio.sleep(limits.TOKEN_POLL)

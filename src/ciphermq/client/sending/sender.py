@@ -41,17 +41,20 @@ from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_si
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
 SEND_BUFFER: Final = 16 * limits.MIB  # limit
-"""Bytes that wait in a sender. Above it `send` waits."""
+"""The most bytes that may wait in a sender's buffer. Above this, `send` waits."""
 
 SEND_BUFFER_MESSAGES: Final = 65_536  # limit
-"""The messages that may wait in a sender. Each takes about half a kilobyte beside its own bytes."""
+"""The most messages that may wait in a sender's buffer. Each takes about half a kilobyte of memory
+besides its own bytes.
+"""
 
 
 _SURELY_LARGE: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
-"""A larger payload doesn't fit a batch, even without headers."""
+"""A payload above this size doesn't fit into a batch, even without headers."""
 _TOGETHER: Final = 0.05
-"""Messages of a batch whose timeouts end within this many seconds fail together. Then the batch is
-withdrawn, and each error can say that its message was not stored."""
+"""If all messages of a batch time out within this many seconds, they fail together. The batch can
+then be withdrawn, and each error can say that its message was not stored.
+"""
 
 
 class _UnconfirmedMessage(BatchItem):
@@ -68,7 +71,7 @@ class _UnconfirmedMessage(BatchItem):
         """When its timeout ends, by the loop's clock."""
         self.answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.batch: _SharedBatch | None = None
-        """None until it is sealed."""
+        """The message's batch, or None until sealing begins."""
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -79,15 +82,15 @@ class _SharedBatch:
 
     def __init__(self, messages: list[_UnconfirmedMessage]) -> None:
         self.in_flight: InFlightBatch | None = None
-        """None until it is sealed, and again when it is done."""
+        """The published batch. It is None before publishing, and after the batch is done."""
         self.count = self.waiting = len(messages)
-        """Messages, and those whose `send` still waits."""
+        """The number of messages, and how many of them still have a waiting caller."""
         self._messages = messages
         for message in messages:
             message.batch = self
 
     def waits(self, until: float) -> bool:
-        """Whether a `send` still waits, and longer than `until`."""
+        """Return whether any message is still awaited, with a deadline later than `until`."""
         return any(
             message.deadline > until and not message.answer.done()
             for message in reversed(self._messages)
@@ -95,7 +98,8 @@ class _SharedBatch:
 
     def done(self, batch_id: bytes, error: BaseException | None) -> None:
         """The batch is confirmed, or never will be: answer its messages."""
-        # The messages refer to this batch: without the cycle, their bytes are freed at once.
+        # The messages refer back to this batch. Breaking the cycle frees their memory at once,
+        # without the garbage collector.
         messages, self._messages, self.in_flight = self._messages, [], None
         for index, message in enumerate(messages):
             if message.answer.done():
@@ -148,7 +152,7 @@ class Sender:
         """Set when a message has left the buffer, or needs no answer any more."""
         self._task: asyncio.Task[None] | None = None
         self._unconfirmed = 0
-        """Single messages whose batches are sent and not done."""
+        """The number of messages from `send` and `post` that are in unconfirmed batches."""
         self._unanswered = 0
         self._poster = PayloadPoster(payloads, self._stream)
         self._closed = False
@@ -200,8 +204,8 @@ class Sender:
             ConnectionLost: The client was closed before the confirmation, or the broker refused the
                 message after an attempt that had no answer. The message may have been stored.
 
-        Cancellation:
-            Withdraws a message that is not sealed yet. One that is may still be stored.
+        Cancellation: Withdraws a message that is not sealed yet. A sealed message may still be
+            stored.
         """
         answer = await self.post(
             payload, headers=headers, content_type=content_type, ttl=ttl, delay=delay, at=at
@@ -220,8 +224,8 @@ class Sender:
     ) -> asyncio.Future[str]:
         """Queue one message, and wait only while the sender's buffer is full.
 
-        The buffer takes 16 MiB or 65,536 messages. Payloads that don't fit a batch have another
-        16 MiB, or space for a single larger one.
+        The buffer holds 16 MiB or 65,536 messages. Payloads that don't fit a batch have a separate
+        buffer, which holds 16 MiB or a single larger payload.
 
         Args:
             payload: Bytes, another buffer, or text, which is sent as UTF-8.
@@ -239,7 +243,8 @@ class Sender:
         Raises:
             UsageError: An argument is invalid, or the sender is closed.
             BatchTooLarge: The headers are too large.
-            Refused: The buffer stayed full for the sender's timeout, because of this refusal.
+            Refused: The buffer stayed full for the sender's timeout, because the broker kept
+                refusing batches.
             WaitTimeout: The buffer stayed full for the sender's timeout.
 
         Cancellation:
@@ -252,7 +257,7 @@ class Sender:
         try:
             size = encoded_size(message)
         except BatchTooLarge:
-            # Raises it again if the headers are too large.
+            # The payload must go in chunks. If the headers are too large, this raises again.
             return await self._post_large(message, ttl, due)
         if self._full(size) or self._buffer_lock.locked():
             await self._wait_for_capacity(size)
@@ -262,15 +267,17 @@ class Sender:
         item.answer.add_done_callback(partial(self._answered, item))
         self._unanswered += 1
         self._batcher.add(item)
-        # A program that cancels all tasks may have cancelled this one, too.
+        # The task ends when the sender is idle, or when the program cancels all of its tasks.
         if self._task is None or self._task.done():
             self._task = self._loop.create_task(restarting(self._run), name="ciphermq sender")
         self._wake.set()
         return item.answer
 
     async def _run(self) -> None:
-        """Seal and send until no message waits: an idle sender has no task, and can be
-        collected."""
+        """Seal and send batches until no message waits.
+
+        The task then ends, so that an idle sender can be garbage-collected.
+        """
         while self._batcher.count:
             self._wake.clear()
             async with self._stream.reserve():
@@ -279,11 +286,12 @@ class Sender:
                 await self._wake.wait()
         self._task = None
         if (prepared := self.route.prepared) is not None:
-            # After the connection's write, so while the broker stores the batch.
+            # Prepare the next batch's key encapsulation. `call_soon` runs it after the connection's
+            # write, so the work overlaps with the broker storing this batch.
             self._loop.call_soon(prepared.sealer.encapsulate_ahead)
 
     async def _send_batch(self) -> bool:
-        """Seal and send one batch; False when none may go now."""
+        """Seal and send one batch. Return False if no batch is ready yet."""
         try:
             keys = await self._keys()
         except Exception as error:  # noqa: BLE001 - whatever it is, the callers must get it
@@ -305,7 +313,8 @@ class Sender:
         except Exception as error:  # noqa: BLE001 - as above
             _fail(group, error)
             return True
-        if batch.waiting:  # otherwise all were cancelled during the wait for a token
+        if batch.waiting:
+            # No caller waits any more if all gave up while we waited for a hardware token.
             self._unconfirmed += batch.count
             batch.in_flight = self._publisher.send(
                 self._stream,
@@ -316,8 +325,10 @@ class Sender:
         return True
 
     async def _keys(self) -> list[ReceiverKey] | None:
-        """The receivers' keys. While the broker can't look them up, they are asked for again, until
-        every message has reached its own timeout; None then."""
+        """Return the receivers' keys, and retry while the broker can't look them up.
+
+        Returns None if no message waits any more, because each has timed out or was cancelled.
+        """
         backoff = None
         try:
             while self._batcher.count:
@@ -345,7 +356,8 @@ class Sender:
         batch.done(sealed.batch_id, error)
 
     def _take(self) -> BatchGroup[_UnconfirmedMessage] | None:
-        # Batches of `send_many` don't count: there may always be some.
+        # The batches of `send_many` don't count as unconfirmed here. Some may always be in flight,
+        # and would hold single messages back.
         group = self._batcher.take(self._unconfirmed)
         if group is not None:
             self._message_left.set()
@@ -381,10 +393,10 @@ class Sender:
     ) -> str:
         """Send a file of any size as one message, and wait until the broker has it on disk.
 
-        What doesn't fit a batch is sent in chunks, and is delivered when the broker has all of
-        them. The upload resumes after a reconnection. It also resumes in a later call for the same
-        unchanged path and receivers, even from a new process. The sender's timeout applies to each
-        confirmation, not to the whole file.
+        A file that doesn't fit a batch is sent in chunks, and is delivered when the broker has all
+        of them. The upload resumes after a reconnection. It also resumes in a later call for the
+        same unchanged path and receivers, even from a new process. The sender's timeout applies to
+        each confirmation, not to the whole file.
 
         Args:
             file: A path, or a binary file object such as a pipe. It is read to its end, whatever
@@ -464,13 +476,13 @@ class Sender:
     ) -> int:
         """Send many messages in order, and wait until the broker has them all on disk.
 
-        This gives the most throughput, since nothing is kept for a single message. When a batch
-        fails, the sender takes no more messages, waits for the batches in flight, and raises the
-        first error. Earlier batches stay stored.
+        This gives the most throughput, because single messages are not tracked. When a batch fails,
+        the sender takes no more messages, waits for the batches in flight, and raises the first
+        error. Earlier batches stay stored.
 
         Args:
             messages: An iterable or asynchronous iterable of payloads or `OutgoingMessage` objects.
-            ttl: The time to live of each. The default is the sender's.
+            ttl: The time to live of each message. The default is the sender's.
             progress: Called with the number of messages confirmed so far.
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
@@ -509,14 +521,10 @@ class Sender:
     ) -> int:
         """Internal: send messages that come in lists, as `send_many` sends single ones.
 
-        `chunks`: the lists of payloads or `OutgoingMessage` objects. `ttl`: the time to live of
-        each. The default is the sender's. `progress`: called with the number of messages confirmed
-        so far. `prompt`: don't wait for a full batch. A message then waits for others only while
-        more are unconfirmed. `delay`: how long the broker waits before it delivers, at most 365
-        days. `at`: when the broker delivers, instead of `delay`. A time without a time zone is
-        local time. Returns the number of messages. Raises `UsageError` or `BatchTooLarge` or
-        `KeyRecordError` or `Refused` or `WaitTimeout` or `ConnectionLost`. Cancellation: takes no
-        more messages. Batches in flight may still be stored.
+        `chunks` yields lists of payloads or `OutgoingMessage` objects. With `prompt`, the sender
+        doesn't wait for a full batch: it sends the waiting messages once there are as many as are
+        unconfirmed. The other arguments, the result, the errors and cancellation are as in
+        `send_many`.
         """
         arguments.callback("progress", progress)
         self._check_open()
@@ -573,7 +581,7 @@ class Sender:
             await asyncio.gather(self._task, return_exceptions=True)
 
     def _abort(self) -> None:
-        """Fail the messages that are not sealed yet: the client is being closed."""
+        """Fail the messages that are not sealed yet, because the client is being closed."""
         self._closed = True
         while self._batcher.count:
             if (group := self._batcher.take()) is not None:
@@ -622,10 +630,12 @@ class Sender:
         refused = self._publisher.refusal(self._stream) is not None
         state = "sent" if sent else "not taken" if refused else "not sent"
         if shared and not sent:
-            state += ", but it may still arrive"  # its batch is still sent, for the others
+            # The batch is still sent, because the callers of its other messages still wait.
+            state += ", but it may still arrive"
         reason = f"the message ({state}) was not confirmed within {self._timeout:g} s"
         error = self._timeout_error(reason, uncertain=sent or shared)
-        # A batch that is not shared is withdrawn at once, so that the error stays true.
+        # If no other caller waits for the batch, withdraw it at once. Otherwise it could be sent
+        # after the error has said that it was not.
         if batch is None:
             self._batcher.discard(item)
         if batch is None or shared:
@@ -636,7 +646,7 @@ class Sender:
             self._publisher.abandon(in_flight, error)
 
     def _answered(self, item: _UnconfirmedMessage, answer: asyncio.Future[str]) -> None:
-        """The caller of `send` no longer waits."""
+        """Clean up after a message that was confirmed, has failed, or was cancelled."""
         del answer
         if item.timer is not None:
             item.timer.cancel()
@@ -652,22 +662,23 @@ class Sender:
 
 
 def preset_id(sender: Sender, batch_id: bytes) -> None:
-    """Choose the id for a new sender that will send just one message.
+    """Set the batch id of a new sender that will send just one message.
 
-    A payload that may not fit a batch needs the id of a manifest.
+    If the payload may be too large for a batch, `batch_id` must be a valid manifest id.
     """
     sender._batch_id = sender._payloads.manifest_id = batch_id  # noqa: SLF001 - no public API
 
 
 async def close_all(senders: Iterable[Sender], limit: float) -> None:
-    """Close the senders one after the other, within `limit` seconds. Unsent messages fail then."""
+    """Close the senders one after the other. After `limit` seconds, unsent messages fail."""
     senders = list(senders)
     try:
         async with asyncio.timeout(limit):
             for sender in senders:
                 await sender.close()
     except TimeoutError:
-        pass  # the publisher's close abandons their batches, and their callers get an error
+        # Closing the publisher abandons the remaining batches, and their callers get an error.
+        pass
     finally:
         for sender in senders:
             sender._abort()  # noqa: SLF001 - no part of the public API

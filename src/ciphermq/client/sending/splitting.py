@@ -31,17 +31,16 @@ class BatchSplitter:
     def __init__(
         self, batch_bytes: int = limits.SEND_BATCH, most: int = limits.MAX_PLAINTEXT
     ) -> None:
-        """`batch_bytes`: the greatest size of a body, except for a single larger message, which may
-        need `most`."""
+        """Limit a body to `batch_bytes`. A single larger message may take up to `most` bytes."""
         self._batch_bytes = batch_bytes
         self._most = most
         self._waiting: list[bytes | OutgoingMessage] = []
         self._sizes: list[int] = []
-        """The bytes of each in a plaintext, without the `MESSAGE_OVERHEAD`."""
+        """The encoded size of each waiting message, without the `MESSAGE_OVERHEAD`."""
         self._size = 0
-        """The sum of both."""
+        """The total encoded size of the waiting messages, including their overhead."""
         self._plain = True
-        """Whether all that wait are known to be payloads without headers or content type."""
+        """Whether all waiting messages are known to be bare payloads, with no properties."""
         self._done = 0
         self._span_headers = tracing.current_span_headers()
 
@@ -51,7 +50,7 @@ class BatchSplitter:
         return len(self._waiting)
 
     def feed(self, messages: list[Payload | OutgoingMessage]) -> Iterator[Body]:
-        """The bodies that these messages complete.
+        """Add `messages`, and yield each body that is now full.
 
         Raises `BatchTooLarge`, which names the message.
         """
@@ -64,7 +63,7 @@ class BatchSplitter:
             yield self._cut()
 
     def rest(self) -> Iterator[Body]:
-        """The last bodies, full or not."""
+        """Yield bodies for all remaining messages, even if they are not full."""
         while self._waiting:
             yield self._cut()
 
@@ -83,9 +82,7 @@ class BatchSplitter:
     def _measured(
         self, messages: list[Payload | OutgoingMessage]
     ) -> tuple[list[bytes | OutgoingMessage], list[int], bool]:
-        """The messages as they are buffered, the size of each, and whether all are payloads
-        only.
-        """
+        """Return the checked messages, their sizes, and whether all are bare payloads."""
         if self._span_headers:
             messages = [self._with_span(message) for message in messages]
         if set(map(type, messages)) == {bytes}:

@@ -1,7 +1,8 @@
 """The numbers that a sender gives its messages, so that receivers notice gaps.
 
-A stream is what one client sends by one route. Its id is random, so processes that share an
-identity, and one that is restored from a backup, never number into each other's streams.
+A stream is the sequence of messages that one client sends by one route. Its id is random, so
+processes that share an identity, or a process that is restored from a backup, never continue each
+other's numbering.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from ciphermq.protocol.numbering import MAX_CONFIRMED, new_stream
 from ciphermq.protocol.spans import Spans
 
 SENDER_STREAMS: Final = 10_000  # limit
-"""Routes whose streams a client continues. Beyond them, the one that was unused for longest begins
-a new stream."""
+"""How many routes' message numbering a client remembers. Above this, the least recently used route
+is forgotten, and later begins a new stream.
+"""
 
 
 def numbers_messages(identity: Identity) -> bool:
@@ -25,12 +27,12 @@ def numbers_messages(identity: Identity) -> bool:
 
 
 class StreamNumbers:
-    """One stream at its sender. The three attributes are all that continuing it takes."""
+    """The sender's state of one stream. The three attributes are enough to resume the stream."""
 
     __slots__ = ("confirmed", "next", "stream")
 
     def __init__(self, stream: bytes = b"", following: int = 1, confirmed: Spans = ()) -> None:
-        """Without arguments, a new stream."""
+        """Resume the given stream, or begin a new one if there are no arguments."""
         self.stream = stream or new_stream(now_ms())
         self.next = following
         """The number of the next message."""
@@ -38,13 +40,15 @@ class StreamNumbers:
         """The latest ranges of numbers that the broker has confirmed."""
 
     def take(self, count: int) -> int:
-        """Number `count` messages, and return the first number. It does no harm if they are never
-        sent, or never confirmed."""
+        """Reserve numbers for `count` messages, and return the first number.
+
+        It does no harm if the messages are never sent, or never confirmed.
+        """
         self.next += count
         return self.next - count
 
     def confirm(self, first: int, count: int) -> None:
-        """The broker has confirmed these messages."""
+        """Record that the broker has confirmed `count` messages, numbered from `first`."""
         known = self.confirmed
         if known and known[-1][1] == first:
             self.confirmed = (*known[:-1], (known[-1][0], first + count))
@@ -53,11 +57,11 @@ class StreamNumbers:
 
 
 class SenderStreams:
-    """A client's streams. They outlast its senders, of which a program may make one a message."""
+    """A client's streams. They outlive its senders, which a program may create for each message."""
 
     def __init__(self) -> None:
         self._streams: dict[tuple[tuple[str, ...], str, str], StreamNumbers] = {}
-        """The one that was unused for longest comes first."""
+        """The streams by route, least recently used first."""
 
     def of(self, to: tuple[str, ...], exchange: str, routing_key: str) -> StreamNumbers:
         """The stream of a route."""

@@ -1,18 +1,19 @@
 """Decides which unconfirmed batch is sent next, without a clock or a connection.
 
-The broker answers publishes by their numbers, which start again on each connection. `PublishWindow`
-numbers the batches on the current connection, and keeps each until it is confirmed or refused for
-good. It sends a batch again, always in its old place, in three cases:
+The broker identifies publishes by their numbers, which start again on each connection.
+`PublishWindow` numbers the batches on the current connection, and keeps each until it is confirmed
+or finally refused. It resends a batch, always in its original order, in three cases:
 
-* the connection ended: the same bytes go again on the next one. The broker knows a batch by its
-  id, so one that had arrived is confirmed again, not stored again;
-* a refusal that may pass (a full queue): the batch's stream waits a while, and then goes on with
-  it;
+* The connection ended. The same bytes are sent on the next connection. The broker deduplicates by
+  batch id, so a batch that had arrived is confirmed again, but not stored again.
+* The refusal is temporary, as with a full queue. The batch's stream waits a while, and then
+  continues with that batch.
 * a refusal of an earlier batch: to keep the order, the broker refuses all that follow it on the
   connection until it sees the `restart` flag.
 
-Because of the last case, nothing is sent between a refusal and the answers to all batches that were
-unconfirmed with it. After that, everything that came back is in order again, and the flag is true.
+Because of the last case, nothing is sent after a refusal until all batches in flight have been
+answered. By then the refused batches are back in their order, and the next publish carries the
+`restart` flag.
 """
 
 from __future__ import annotations
@@ -50,15 +51,19 @@ class InFlightBatch:
     stream: Hashable
     sealed: bytes
     due_ms: int = 0
-    """When the broker may first deliver it; 0: at once."""
+    """When the broker may first deliver the batch, or 0 for at once."""
     transient: bool = False
-    """The broker need not store it. It can't deduplicate it either, so it is sent only once."""
+    """Whether the broker may skip storing the batch. The broker can't deduplicate such a batch, so
+    it is sent only once.
+    """
     abandoned: bool = False
-    """No caller waits for it any more: it is not sent again."""
+    """Whether the caller has stopped waiting. An abandoned batch is not sent again."""
     sent: bool = False
-    """It was sent, and has not been refused since."""
+    """Whether the batch was sent, and has not been refused since."""
     unanswered: bool = False
-    """A connection ended before the answer. A later refusal doesn't prove that it isn't stored."""
+    """Whether an attempt had an unknown outcome, as when the connection ended before the answer. A
+    later refusal then doesn't prove that the batch isn't stored.
+    """
     order: int = field(default=0, init=False)
 
     @property
@@ -81,27 +86,29 @@ class _RefusedStream:
 
     backoff: Backoff
     error: Refused
-    """The last one."""
+    """The broker's latest refusal."""
     until: float = 0.0
 
 
 class PublishWindow:
-    """The unconfirmed batches of one client, across connections. It makes decisions only; `now` is
-    an argument."""
+    """The unconfirmed batches of one client, across connections.
+
+    This class only makes decisions. It does no I/O, and gets the time as an argument.
+    """
 
     def __init__(self, max_unconfirmed: int, rng: random.Random | None = None) -> None:
-        """`max_unconfirmed`: how many batches, unless the server allows fewer."""
+        """Allow up to `max_unconfirmed` batches in flight, unless the server allows fewer."""
         self._max_unconfirmed = max_unconfirmed
         self._limit = 0
-        """0: there is no connection to send on."""
+        """The most batches in flight, or 0 while there is no connection to send on."""
         self.waiting: list[InFlightBatch] = []
-        """The batches that are not on the connection, by order."""
+        """The batches that are not in flight on the connection, in their order of sending."""
         self._sent: dict[int, InFlightBatch] = {}
-        """By number, ascending."""
+        """The batches in flight, by ascending publish number."""
         self._next_seq = 1
         self._next_order = 1
         self._refused = False
-        """A refusal came: all sent batches must be answered before anything else is sent."""
+        """Whether a batch was refused. Then nothing is sent until all batches are answered."""
         self._restart = False
         self._delays = True
         self._max_plaintext = limits.MAX_PLAINTEXT
@@ -125,16 +132,17 @@ class PublishWindow:
         self.waiting.append(batch)
 
     def abandon(self, batch: InFlightBatch) -> None:
-        """No caller waits for `batch` any more. If it isn't on the connection, it is removed at
-        once."""
+        """Never send `batch` again, because no caller waits for it.
+
+        Unless the batch is in flight, it is removed at once.
+        """
         batch.abandoned = True
         if batch in self.waiting:
             self.waiting.remove(batch)
         self._discard_if_empty(batch.stream)
 
     def refusal(self, stream: Hashable) -> Refused | None:
-        """The broker's last temporary refusal of the stream's first batch; None once it has
-        accepted one."""
+        """Return the temporary refusal that holds `stream` back, or None if there is none."""
         refused = self._refused_streams.get(stream)
         return None if refused is None else refused.error
 
@@ -147,9 +155,11 @@ class PublishWindow:
         delays: bool = True,
         max_plaintext: int = limits.MAX_PLAINTEXT,
     ) -> None:
-        """Start on a new connection, whose server allows the given number of unconfirmed batches:
-        numbers start at 1. `delays`: whether it can delay batches. `max_plaintext`: the size of the
-        largest batch that it takes."""
+        """Start on a new connection, whose publish numbers begin at 1.
+
+        The arguments describe the server: how many unconfirmed batches it allows, whether it can
+        delay batches, and the size of the largest batch that it accepts.
+        """
         if self._sent:
             raise UsageError("the old connection's batches are neither answered nor lost")
         self._limit = max(1, min(self._max_unconfirmed, max_unconfirmed))
@@ -158,7 +168,7 @@ class PublishWindow:
         self._delays, self._max_plaintext = delays, max_plaintext
 
     def obstacle(self, batch: InFlightBatch) -> tuple[type[CipherMQError], str] | None:
-        """The error, and its reason, if the server is too old for a batch.
+        """Return an error type and a reason if the server is too old for `batch`, or else None.
 
         Such a batch is not sent.
         """
@@ -206,8 +216,10 @@ class PublishWindow:
         return None
 
     def next_time(self) -> float | None:
-        """When a refused stream may be tried again with `next`; None: only an event (an answer, a
-        connection, a new batch) changes anything."""
+        """Return when `next` should be called again to retry a refused stream.
+
+        Returns None if only an event can change anything: an answer, a connection or a new batch.
+        """
         refused = self._refused_streams
         if not refused or self._refused or len(self._sent) >= self._limit:
             return None
@@ -231,8 +243,10 @@ class PublishWindow:
         return stored
 
     def returned(self, seq: int, error: Refused, now: float) -> InFlightBatch | None:
-        """Publish `seq` was not stored, because of `error`. Returns the batch if the refusal is
-        final; None if it is sent again."""
+        """Handle the refusal of publish `seq`.
+
+        Returns the batch if the refusal is final, or None if the batch will be sent again.
+        """
         batch = self._sent.pop(seq, None)
         if batch is None:
             raise RemoteProtocolError(f"publish {seq} is returned but was not in flight")
@@ -256,7 +270,7 @@ class PublishWindow:
             self._refused, self._restart = False, True
 
     def _discard_if_empty(self, stream: Hashable) -> None:
-        """Forget the refusal of a stream without batches: it may never have another."""
+        """Forget a stream's refusal if it has no batches left, since it may never be used again."""
         if stream in self._refused_streams:
             batches = chain(self.waiting, self._sent.values())
             if not any(batch.stream == stream for batch in batches):

@@ -50,7 +50,7 @@ class BlockingAdministration:
     def update_queue(self, name: str, **properties: Any) -> None:
         """Change properties of a queue or an inbox queue. Its messages and receivers stay.
 
-        Programs may go on declaring the queue with its first properties.
+        Programs may go on declaring the queue with its original properties.
 
         Args:
             name: The queue; `Client.name` for this client's inbox queue.
@@ -62,7 +62,7 @@ class BlockingAdministration:
             NotFound: There is no such queue.
             AccessRefused: This client may not configure it.
             BadRequest: A property is unknown or out of bounds, or it is a dead-letter queue.
-            PreconditionFailed: A cluster can't raise a limit above the declared one.
+            PreconditionFailed: On a cluster, a limit can't be raised above its declared value.
             Unavailable: The broker is too old for this request.
             ConnectionLost: The connection ended before the answer. The call may be repeated.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -75,8 +75,8 @@ class BlockingAdministration:
     def pause_queue(self, name: str) -> None:
         """Stop a queue's deliveries at all servers, until `resume_queue`.
 
-        Senders go on, receivers stay connected and settle what they already have, and messages
-        still expire. The pause survives a restart.
+        Senders can still send, receivers stay connected and settle the messages that they already
+        have, and messages still expire. The pause survives a restart.
 
         Args:
             name: The queue; `Client.name` for this client's inbox queue.
@@ -266,7 +266,7 @@ class BlockingAdministration:
     def peek(self, queue: str, batches: int = 10) -> list[dict[str, Any]]:
         """Describe the oldest batches of a queue, without opening or removing them.
 
-        The sender and the broker state these values, and only a receiver could verify them:
+        These values come from the sender and the broker, and are not verified here:
 
         - `batch_id` (16 bytes), `sender`, `receivers`, `exchange`, `routing_key`
         - `messages`: how many of the batch's `count` are in the queue; `bitmap`: which ones
@@ -302,7 +302,7 @@ class BlockingAdministration:
 
         Args:
             queue: The dead-letter queue, usually `dead.NAME`.
-            messages: The most messages to move, oldest first. None: all.
+            messages: The most messages to move, oldest first, or None for all.
 
         Returns:
             The number of moved messages.
@@ -325,7 +325,9 @@ class BlockingAdministration:
     def open_dead_letters(
         self, queue: str, broker_id: str | None = None, *, messages: int = 10
     ) -> list[dict[str, Any]]:
-        """Verify and decrypt dead letters, expired ones too. They stay, and no receipt is sent.
+        """Verify and decrypt dead letters, even expired ones, without removing them.
+
+        No receipt is sent for them.
 
         Each dict has `broker_id`, `dead` as in `Message`, and `error`: the exception that says why
         this identity can't open the message, or None. An opened one also has `id`, `sender`,
@@ -333,7 +335,7 @@ class BlockingAdministration:
 
         Args:
             queue: The dead-letter queue, usually `dead.NAME`.
-            broker_id: Open only this message. None: the oldest ones.
+            broker_id: The id of the only message to open, or None to open the oldest messages.
             messages: The most messages to open, 1 to 100.
 
         Returns:
@@ -391,7 +393,8 @@ class BlockingAdministration:
 
         Args:
             what: `"queues"`, `"exchanges"`, `"bindings"`, `"consumers"` or `"connections"`.
-            prefix: List only the names that begin with this. A binding goes by its queue's name.
+            prefix: List only the names that begin with this. For a binding, the name of its queue
+                counts.
 
         Returns:
             A dict for each object, sorted by name.

@@ -20,9 +20,9 @@ class Groups:
     Methods that return a group's record return it verified, with `group`, `owner`, `clients`,
     `version`, `not_before_ms` and `not_after_ms`.
 
-    A change counts once its record is signed, even if the call then fails or is cancelled. The
-    client sends such a record again within an hour and at its next start. Repeat the call so that
-    senders learn of the change at once.
+    A change takes effect once its record is signed, even if the call then fails or is cancelled.
+    The client sends such a record again within an hour and at its next start. Repeat the call so
+    that senders learn of the change at once.
     """
 
     def __init__(self, loop: Loop, own: groups.Groups) -> None:
@@ -144,7 +144,8 @@ class Groups:
 
         Args:
             name: The group.
-            days: How long records are valid from now on, 1 to 365 whole days. None: as before.
+            days: How long records are valid from now on, 1 to 365 whole days, or None to keep the
+                current lifetime.
 
         Returns:
             The group's new record.

@@ -11,9 +11,9 @@ from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.calls.scheduler import HandlerScheduler
 
 _POLL = 0.1
-"""Seconds between checks whether a thread that is waited for has timed out."""
+"""Seconds between checks whether a running handler has timed out, once the receiver has ended."""
 _IDLE_POLL = 1.0
-"""Seconds between checks whether the receiver is over."""
+"""Seconds between checks whether the receiver has ended."""
 
 
 class HandlerThreads:
@@ -57,8 +57,10 @@ class HandlerThreads:
     def work_in_threads(
         self, count: int, stop: Callable[[], None], is_over: Callable[[], bool]
     ) -> None:
-        """Run `work` in `count` threads. Once the receiver `is_over`, this method doesn't wait for
-        handlers that have timed out."""
+        """Run `work` in `count` threads, and wait for them to end.
+
+        Once `is_over` returns True, handlers that have timed out are no longer waited for.
+        """
         faults: list[BaseException] = []
 
         def work(slot: int) -> None:

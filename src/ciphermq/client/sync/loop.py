@@ -27,14 +27,18 @@ _CLOSED_MEANWHILE = f"{_CLOSED}: another thread has closed it"
 
 
 class _LoopThread:
-    """An event loop and its thread. It refers to no `Loop`, so that those can be collected."""
+    """An event loop and its thread.
+
+    It holds no reference to a `Loop`, so that a dropped `Loop` can be garbage-collected.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.stopped = False
         self.process = os.getpid()
         self.ended = False
-        # Reentrant: a signal handler may call `Loop.start` while it runs.
+        # The lock is reentrant, because a signal handler may call `Loop.start` in a thread that
+        # already holds it.
         self.starting = threading.RLock()
         self.thread = threading.Thread(target=self._run, name="ciphermq client", daemon=True)
         self.thread.start()
@@ -43,16 +47,20 @@ class _LoopThread:
         self.loop.run_forever()
         with self.starting:
             self.ended = True
-        # Otherwise callers would wait forever for work that was added at the last moment.
+        # Cancel the work that was added at the last moment, or its callers would wait forever.
         self.loop.run_until_complete(_cancel_others())
-        with suppress(RuntimeError):  # this needs another thread, and the interpreter may be ending
+        with suppress(RuntimeError):
+            # The shutdown starts a thread, which fails if the interpreter is exiting.
             self.loop.run_until_complete(self.loop.shutdown_default_executor())
         self.loop.close()
 
 
 class _BlockingCall(Generic[T]):
-    """Work in the loop that one thread waits for. A plain lock does that with a fraction of the
-    work of `asyncio.run_coroutine_threadsafe`, which chains two futures."""
+    """A coroutine that runs in the loop while another thread waits for its result.
+
+    It uses a plain lock, which is much cheaper than the two chained futures of
+    `asyncio.run_coroutine_threadsafe`.
+    """
 
     def __init__(self, work: _Work[T], loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -83,7 +91,7 @@ class _BlockingCall(Generic[T]):
 class Loop:
     """One client's use of an event loop in a thread. Made by `running_loop`.
 
-    The client holds it, and so does all that the client has made: senders, receivers, messages.
+    The client holds a reference to this object, and so do its senders, receivers and messages.
     """
 
     def __init__(self, running: _LoopThread) -> None:
@@ -95,13 +103,18 @@ class Loop:
 
     @property
     def over(self) -> bool:
-        """Whether the loop can do no more work: it has ended, belongs to another process, or the
-        interpreter is ending, which stops all other threads."""
+        """Whether the loop can do no more work.
+
+        That is so if it has ended, if it belongs to the parent of a forked process, or if the
+        interpreter is exiting, which stops all other threads.
+        """
         return self._running.ended or os.getpid() != self._running.process or sys.is_finalizing()
 
     @property
     def inside(self) -> bool:
-        """Whether the caller is in the loop's own thread, and would wait for itself."""
+        """Whether the caller is in the loop's own thread, where waiting for the loop would
+        deadlock.
+        """
         return threading.get_ident() == self._running.thread.ident
 
     def check(self) -> None:
@@ -123,7 +136,9 @@ class Loop:
         self, work: _Work[T], begin: Callable[[_Work[T], asyncio.AbstractEventLoop], R]
     ) -> R:
         try:
-            if os.getpid() != self._running.process:  # a thread may have held the lock at the fork
+            if os.getpid() != self._running.process:
+                # In a forked child, raise before taking the lock: another thread may have held it
+                # at the fork, and would never release it.
                 self.check()
             with self._running.starting:
                 self.check()
@@ -133,7 +148,7 @@ class Loop:
             raise
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """The result of `work`. Ctrl-C cancels it."""
+        """Run `work` in the loop, and return its result. Ctrl-C cancels it."""
         if self.inside:
             work.close()
             raise UsageError(
@@ -165,28 +180,32 @@ class Loop:
             self._running.thread.join()
 
     def stop_after(self, work: Coroutine[Any, Any, object]) -> None:
-        """Do `work`, then `stop`; for callers in that thread, which can't wait."""
+        """Start `work`, and `stop` when it ends. This is for callers in the loop's own thread."""
         self.loop.create_task(work).add_done_callback(lambda _: self.stop())
 
     def when_dropped(self, close: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        """Run `close` in the loop, then `stop`, once nothing refers to this object any more.
-        `close` must not refer to it."""
+        """Run `close` in the loop and then `stop`, once this object is garbage-collected.
+
+        `close` must not refer to this object, or it would never be collected.
+        """
         self._finaliser = Finaliser(self, partial(_close_dropped, Loop(self._running), close))
 
     def closing(self) -> bool:
-        """The client is being closed. Returns False if `when_dropped` has begun that already."""
+        """Cancel `when_dropped` for an explicit close. Return False if it has already fired."""
         return self._finaliser is None or self._finaliser.cancel()
 
 
 def _close_dropped(loop: Loop, close: Callable[[], Coroutine[Any, Any, object]]) -> None:
-    # The garbage collector runs in any thread, also in one that the loop waits for.
+    # The garbage collector can run this in any thread, even one that the loop is waiting for. So we
+    # only schedule the close, and don't wait for it.
     if not loop.over:
         loop.call(lambda: loop.stop_after(close()))
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
     """Create an event loop: uvloop's, if that is installed."""
-    if greenlets.are_threads():  # uvloop's waiting would block them all
+    if greenlets.are_threads():
+        # With greenlets as threads, a wait in uvloop would block all of them.
         return greenlets.new_event_loop()
     try:
         import uvloop
@@ -212,17 +231,18 @@ def wait_for_result(future: concurrent.futures.Future[T]) -> T:
 
 
 async def result_of(awaitable: Awaitable[T]) -> T:
-    """`awaitable` as a coroutine, which a loop needs."""
+    """Wrap `awaitable` in a coroutine, because `Loop.run` accepts only coroutines."""
     return await awaitable
 
 
 async def called(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """A plain call, for objects that must be made in the loop."""
+    """Call `function` in a coroutine, for objects that must be created in the loop's thread."""
     return function(*args, **kwargs)
 
 
 async def _cancel_others() -> None:
-    await asyncio.sleep(0)  # work that was handed over is a task by then
+    # Yield once, so that all work that was handed over has become a task.
+    await asyncio.sleep(0)
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:
         task.cancel()

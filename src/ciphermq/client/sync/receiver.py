@@ -30,7 +30,9 @@ from ciphermq.protocol.bitmap import Bitmap
 T = TypeVar("T")
 
 _COMMITTED_LINGER = 0.02
-"""Seconds in which the acks of committed calls share a frame, and one wake-up of the event loop."""
+"""For how many seconds to collect the acks of committed calls, so that they share one frame and one
+wake-up of the event loop.
+"""
 
 
 class Receiver:
@@ -81,9 +83,11 @@ class Receiver:
         self._timeout = to_seconds(timeout)
         self._flushed_at = clock.source.monotonic()
         self._ack_interval = source.ack_interval
-        """Read again after each step, which costs less than for each message."""
+        """A copy of the source's ack interval. It is refreshed after each step, which is cheaper
+        than reading it for each message.
+        """
         self._timed = False
-        """Whether `_flush_committed` will run."""
+        """Whether a call of `_flush_committed` is scheduled."""
         settle = partial(_call_in_loop, loop)
         self._steps = ReceiveLoop(
             source,
@@ -143,7 +147,7 @@ class Receiver:
 
     @property
     def _current(self) -> _ThreadMessages:
-        """This thread's message: asking for more acks no other thread's."""
+        """The calling thread's current message. Each thread acks only its own message."""
         try:
             current: _ThreadMessages = self._own.current
         except AttributeError:
@@ -206,7 +210,8 @@ class Receiver:
         with self._asking:
             if clock.source.monotonic() - self._flushed_at > self._ack_interval:
                 self._flush_acks()
-                self._loop.call(self._source.renew_in_time)  # the caller may ack much later
+                # Renew the unacked messages if that is due, because the caller may ack much later.
+                self._loop.call(self._source.renew_in_time)
             while not self._is_over():
                 with self._buffer.lock:
                     if (found := look()) is not None:
@@ -217,7 +222,7 @@ class Receiver:
         return None
 
     def _look_at_once(self, look: Callable[[], T | None]) -> T | None:
-        """What `look` finds, without queueing behind a thread that waits for deliveries."""
+        """Call `look` once, without waiting behind another thread that waits for deliveries."""
         with self._buffer.lock:
             if self._closed or self._is_over():
                 return None
@@ -235,7 +240,7 @@ class Receiver:
         self._buffer.flush_acks()
 
     def _on_unflushed(self) -> None:
-        """An ack waits to be flushed. The caller has the buffer's lock."""
+        """Flush a new ack now, or schedule its flush. The caller holds the buffer's lock."""
         if self._steps.idle:
             # The broker may need this ack before it gives the credit for the next message.
             self._flush_acks()
@@ -249,8 +254,9 @@ class Receiver:
     def _flush_committed(self) -> None:
         """Flush the acks while the application's threads are at work.
 
-        Runs in the client's thread, which must not wait for the lock: its holder may be waiting for
-        that thread, or for another process that uses the Inbox.
+        This runs in the client's thread, which must not wait for the buffer's lock. The lock's
+        holder may itself be waiting for the client's thread, or for another process that uses the
+        Inbox.
         """
         waiting = True
         if self._buffer.lock.acquire(blocking=False):
@@ -339,9 +345,12 @@ class Receiver:
             if scheduler.timeout is not None and self._buffer.inbox is not None:
                 is_due = clock.source.monotonic() - self._flushed_at > _COMMITTED_LINGER
                 if is_due or self._buffer.has_uncommitted():
-                    self._flush_acks()  # no thread would commit them once all handlers hang
+                    # Commit the acks before the next call. If all handlers hang, no thread would do
+                    # it.
+                    self._flush_acks()
             if scheduler.is_keyed and (call := self._look_at_once(scheduler.next_call)) is not None:
-                return call  # this worker's last call has freed a key
+                # This worker's last call has freed a key, whose next message can start at once.
+                return call
             return self._next(scheduler.next_call)
 
         workers = HandlerThreads(handler, scheduler, next_call, passes_call=passes_call)
@@ -400,8 +409,8 @@ class Receiver:
     def stop(self) -> None:
         """Deliver no more messages, and requeue those that the application has not got.
 
-        Loops end, `next` returns None, and `run` returns when its handlers have. Messages that were
-        delivered can still be settled.
+        Loops end, `next` returns None, and `run` returns when its handlers have finished. Messages
+        that were delivered can still be settled.
 
         Any thread or signal handler may call this.
         """
@@ -437,7 +446,8 @@ class Receiver:
                 self._buffer.close(error)
         finally:
             self._loop.run(self._steps.close())
-        # A thread that still asks for a message may be checking.
+        # Skip the last check for gaps if another thread is asking for a message, because that
+        # thread may be checking already.
         if isinstance(error, Exception | None) and self._asking.acquire(blocking=False):
             try:
                 if self._gaps.needs_last_check:
@@ -454,9 +464,11 @@ class Receiver:
 
 
 class _ThreadMessages:
-    """The message that one thread's loop works on. If the thread ends first, by an exception say,
-    the message is nacked: nothing else would settle it, and other threads' progress would keep it
-    from coming again."""
+    """Holds the message that one thread's loop is working on.
+
+    If the thread ends first, for example by an exception, the message is nacked. Nothing else would
+    settle it, and it would never time out while other threads keep making progress.
+    """
 
     __slots__ = ("_loop", "work")
 
@@ -465,19 +477,18 @@ class _ThreadMessages:
         self.work: Message | Batch | None = None
 
     def take(self) -> Message | Batch | None:
-        """Leave the message to the caller to settle."""
+        """Remove and return the current message, which the caller must settle."""
         work, self.work = self.work, None
         return work
 
     def __del__(self) -> None:
-        # In a forked child the message is the parent's.
+        # In a forked child, the message belongs to the parent and must not be nacked.
         if self.work is not None and not self._loop.over:
             self.work.nack()
 
 
 class ThreadDelivery:
-    """A delivery that is settled in another thread than its connection's (a
-    `messages.DeliveryHolder`)."""
+    """A `messages.DeliveryHolder` that passes acks and nacks to the connection's thread."""
 
     __slots__ = ("_call", "_delivery")
 
@@ -509,8 +520,11 @@ class ThreadDelivery:
 
 
 def _call_in_loop(loop: Loop, function: Callable[..., object], *args: object) -> None:
-    """Call `function` in the client's thread. From inside that thread the call is not deferred: a
-    connection may be about to end, and requeued messages must keep their order."""
+    """Call `function` in the client's thread.
+
+    If we are in that thread already, call it at once: the connection may be about to end, and
+    requeued messages must keep their order.
+    """
     if loop.inside and not loop.over:
         function(*args)
     else:
@@ -518,5 +532,5 @@ def _call_in_loop(loop: Loop, function: Callable[..., object], *args: object) ->
 
 
 def elsewhere(arrival: UnsealedBatch, call: Callable[..., None]) -> UnsealedBatch:
-    """`arrival`, to be settled in the thread of its connection by `call`."""
+    """Return a copy of `arrival` whose acks and nacks `call` passes to the connection's thread."""
     return arrival._replace(delivery=ThreadDelivery(arrival.delivery, call))

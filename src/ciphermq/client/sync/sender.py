@@ -81,8 +81,8 @@ class Sender:
             ConnectionLost: The client was closed before the confirmation, or the broker refused the
                 message after an attempt that had no answer. The message may have been stored.
 
-        Cancellation:
-            Withdraws a message that is not sealed yet. One that is may still be stored.
+        Cancellation: Withdraws a message that is not sealed yet. A sealed message may still be
+            stored.
         """
         return self._loop.run(
             self._sender.send(
@@ -102,8 +102,8 @@ class Sender:
     ) -> concurrent.futures.Future[str]:
         """Queue one message, and wait only while the sender's buffer is full.
 
-        The buffer takes 16 MiB or 65,536 messages. Payloads that don't fit a batch have another
-        16 MiB, or space for a single larger one.
+        The buffer holds 16 MiB or 65,536 messages. Payloads that don't fit a batch have a separate
+        buffer, which holds 16 MiB or a single larger payload.
 
         Args:
             payload: Bytes, another buffer, or text, which is sent as UTF-8.
@@ -121,7 +121,8 @@ class Sender:
         Raises:
             UsageError: An argument is invalid, or the sender is closed.
             BatchTooLarge: The headers are too large.
-            Refused: The buffer stayed full for the sender's timeout, because of this refusal.
+            Refused: The buffer stayed full for the sender's timeout, because the broker kept
+                refusing batches.
             WaitTimeout: The buffer stayed full for the sender's timeout.
 
         Cancellation:
@@ -135,7 +136,8 @@ class Sender:
         return self._loop.start(self._confirmed(answer))
 
     async def _confirmed(self, answer: asyncio.Future[str]) -> str:
-        # A method, so that an unconfirmed message keeps a dropped client open.
+        # This is a method so that it refers to the sender. An unconfirmed message then keeps the
+        # client open, even if the program has dropped the client.
         return await result_of(answer)
 
     def send_file(
@@ -151,10 +153,10 @@ class Sender:
     ) -> str:
         """Send a file of any size as one message, and wait until the broker has it on disk.
 
-        What doesn't fit a batch is sent in chunks, and is delivered when the broker has all of
-        them. The upload resumes after a reconnection. It also resumes in a later call for the same
-        unchanged path and receivers, even from a new process. The sender's timeout applies to each
-        confirmation, not to the whole file.
+        A file that doesn't fit a batch is sent in chunks, and is delivered when the broker has all
+        of them. The upload resumes after a reconnection. It also resumes in a later call for the
+        same unchanged path and receivers, even from a new process. The sender's timeout applies to
+        each confirmation, not to the whole file.
 
         `progress` is called in the client's own thread.
 
@@ -216,15 +218,15 @@ class Sender:
     ) -> int:
         """Send many messages in order, and wait until the broker has them all on disk.
 
-        This gives the most throughput, since nothing is kept for a single message. When a batch
-        fails, the sender takes no more messages, waits for the batches in flight, and raises the
-        first error. Earlier batches stay stored.
+        This gives the most throughput, because single messages are not tracked. When a batch fails,
+        the sender takes no more messages, waits for the batches in flight, and raises the first
+        error. Earlier batches stay stored.
 
         `messages` is read in the caller's thread, and `progress` is called in the client's own.
 
         Args:
             messages: An iterable of payloads or `OutgoingMessage` objects.
-            ttl: The time to live of each. The default is the sender's.
+            ttl: The time to live of each message. The default is the sender's.
             progress: Called with the number of messages confirmed so far.
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
@@ -259,7 +261,8 @@ class Sender:
                 if not self._put(queue, chunk, outcome):
                     break
         except Exception:
-            # Messages sent before `messages` failed still count, and are awaited.
+            # The iterable has raised. The messages sent before are still valid, so we wait for
+            # them.
             self._put(queue, None, outcome)
             concurrent.futures.wait([outcome])
             raise
@@ -390,7 +393,7 @@ class Relay:
         With receipts, it waits for these instead of confirmations.
 
         Args:
-            limit: How long to wait. None: forever.
+            limit: How long to wait, or None to wait forever.
 
         Raises:
             WaitTimeout: `limit` has passed.
