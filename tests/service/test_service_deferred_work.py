@@ -16,14 +16,9 @@ CLEAN_UPS = ["after_rollback", "after_soft_rollback", "after_transaction_end"]
 STEPS = ("add", "commit", "rollback")
 PROGRAMS = [("add", "commit", *steps, "commit") for steps in itertools.product(STEPS, repeat=2)]
 PROGRAMS.append(("add", "commit", "add", "rollback", "add", "commit", "add", "rollback", "commit"))
-CASES = [
-    (kind, clean_up, place)
-    for kind in ("own", "view", "joined")
-    for clean_up in CLEAN_UPS
-    for place in ("info", "attribute", "outside")
-    # In a block that is a savepoint, this listener would empty a list that the service can't see.
-    if kind == "own" or (clean_up, place) != ("after_transaction_end", "outside")
-]
+CASES = list(
+    itertools.product(("own", "view", "joined"), CLEAN_UPS, ("info", "attribute", "outside"))
+)
 
 
 class Application:
@@ -106,6 +101,16 @@ def test_work_outside_the_session_is_done_after_a_single_commit(engine, caplog):
         application.add(db)
         db.commit()
     assert (application.done, caplog.text) == ([1], "")
+
+
+@pytest.mark.parametrize("kind", ["view", "joined"])
+def test_work_that_the_end_of_a_savepoint_drops_gets_a_warning(kind, engine, caplog):
+    application = Application(engine, "after_transaction_end", "outside")
+    service = Service("billing", database=application.session)
+    for _ in range(2):
+        with block_of(service, application.session, kind) as db:
+            application.add(db)
+    assert caplog.text.count("`transaction.parent`") == 1
 
 
 def test_work_survives_a_listener_that_resets_it_at_each_begin(engine):

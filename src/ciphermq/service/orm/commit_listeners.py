@@ -133,6 +133,7 @@ class CommitListeners:
         if savepoint is not None:
             if savepoint in self._own_savepoints:
                 self.save_notes(savepoint.parent)
+                self._check_end_of_savepoint()
         elif not self.is_over and self.has_after_commit():
             self.save_notes(None)
             self._committing = session.get_transaction()
@@ -140,6 +141,18 @@ class CommitListeners:
                 self._end = _StandIn(
                     self, session, "after_transaction_end", self._transaction_ended
                 )
+
+    def _check_end_of_savepoint(self) -> None:
+        """Warn if a listener for the end of our savepoint may drop work that we can't restore.
+
+        That listener can't wait for the real commit, because it may keep a stack of savepoints.
+        """
+        is_protected = not self._notes.commits or self._notes.are_in_session()
+        if not is_protected and _has_applications(self._end_listeners()):
+            _warn_of_savepoint(self._session.__class__)
+
+    def _end_listeners(self) -> Any:
+        return self._end.listeners if self._end else self._session.dispatch.after_transaction_end
 
     def _transaction_ended(self, _session: Any, transaction: Any) -> None:
         if transaction is self._committing:
@@ -236,9 +249,8 @@ class CommitListeners:
         self._notes.undo(session.get_nested_transaction() or session.get_transaction())
 
     def _cleaned_up(self, session: Any, _transaction: object) -> None:
-        events = [session.dispatch.after_rollback, session.dispatch.after_soft_rollback]
-        events.append(self._end.listeners if self._end else session.dispatch.after_transaction_end)
-        self._check_notes(events)
+        rollbacks = [session.dispatch.after_rollback, session.dispatch.after_soft_rollback]
+        self._check_notes([*rollbacks, self._end_listeners()])
 
     def _began(self, session: Any, transaction: Any, _connection: object = None) -> None:
         if transaction.parent is None:
@@ -312,4 +324,13 @@ def _warn_once(_sessions: object) -> None:
         "a session goes on after its `commit()`, but `after_commit` waits for the service's real "
         "commit. If another listener drops or replaces the deferred work meanwhile, it is lost",
         remedy="keep such work in a list, set or dict in `session.info`, or commit only at the end",
+    )
+
+
+@cache
+def _warn_of_savepoint(_sessions: object) -> None:
+    _log.warning(
+        "this `service.transaction()` is a savepoint, so `after_transaction_end` is called before "
+        "`after_commit`. If that listener drops work that is kept outside the session, it is lost",
+        remedy="drop such work only if `transaction.parent` is None, or keep it in `session.info`",
     )
