@@ -254,7 +254,12 @@ def _parse(path: Path) -> dict[str, Any]:
     try:
         values = json.loads(textfile.decode(textfile.read_config(path)))
     except FileNotFoundError:
-        raise ConfigError(f"{path}: no such file; name the client's with --config") from None
+        raise ConfigError(
+            f"{path}: no such file. This is a client of CipherMQ 1.x: name its config.json with "
+            "--config, or write one as docs/guides/sender-and-receiver.md shows. With the "
+            "identities of `ciphermq dev` or `ciphermq init`, use `ciphermq send` or "
+            "`ciphermq receive` instead"
+        ) from None
     except OSError as error:
         raise ConfigError(f"{path}: can't be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
