@@ -96,6 +96,13 @@ def test_the_variable_names_an_identity_but_never_the_administrators(
     assert environment_of(file)["CIPHERMQ_IDENTITY"] == str(top / "home/identities/shop")
 
 
+def test_a_broker_without_a_config_names_the_file_in_the_given_home(
+    top: Path, capsys: Capture
+) -> None:
+    assert install(top, f"broker --home {top}/home") == 2
+    assert f"--config {top}/home/server/config.toml" in capsys.readouterr().err
+
+
 def test_a_directory_with_special_characters_stays_a_path(
     top: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

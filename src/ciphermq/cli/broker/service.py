@@ -173,7 +173,8 @@ def install(
 
     def make_unit(program: str) -> systemd.Unit:
         if program == "broker":
-            return _broker_unit(_broker_config(config), name or "ciphermq", user or "ciphermq")
+            file = _broker_config(config, home)
+            return _broker_unit(file, name or "ciphermq", user or "ciphermq")
         if program == "proxy":
             return _proxy_unit(config, name or "ciphermq-proxy", user or "ciphermq")
         return application_unit.make_unit(
@@ -275,11 +276,12 @@ def _check_name(name: str, option: str) -> None:
         raise UsageError(f"{option} {name!r}: use up to 32 letters, digits, - and _")
 
 
-def _broker_config(config: Path | None) -> Path:
+def _broker_config(config: Path | None, home: Path | None) -> Path:
+    from ciphermq.deployment import Deployment
+
     if config is None:
-        raise UsageError(
-            "name the broker's configuration: --config /etc/ciphermq/server/config.toml"
-        )
+        example = Deployment(home_directory(home or Path("/etc/ciphermq"))).config
+        raise UsageError(f"name the broker's configuration: --config {shlex.quote(str(example))}")
     return config.absolute()
 
 
