@@ -96,6 +96,24 @@ def test_the_variable_names_an_identity_but_never_the_administrators(
     assert environment_of(file)["CIPHERMQ_IDENTITY"] == str(top / "home/identities/shop")
 
 
+@pytest.mark.parametrize("first", ["worker", "worker:orders", "my jobs/100%.py"])
+def test_a_forgotten_variable_does_not_replace_another_services_unit(
+    top: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch, first: str
+) -> None:
+    (top / "app/my jobs").mkdir()
+    (top / "app/my jobs/100%.py").touch()
+    monkeypatch.setenv("CIPHERMQ_IDENTITY", "shop")
+    for _ in range(2):  # the same service can be installed again
+        assert run(["service", "install", first, "--user", USER, "--directory", str(top)]) == 0
+    file = top / "ciphermq-shop.service"
+    before = file.read_text()
+    assert install(top, "billing") == 2
+    assert "--name ciphermq-shop" in capsys.readouterr().err
+    assert file.read_text() == before
+    assert install(top, "billing --name ciphermq-shop") == 0
+    assert " run billing\n" in file.read_text()
+
+
 def test_a_broker_without_a_config_names_the_file_in_the_given_home(
     top: Path, capsys: Capture
 ) -> None:

@@ -7,6 +7,7 @@ application's user can change. The import may also need variables that only the 
 from __future__ import annotations
 
 import os
+import re
 import sys
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
@@ -110,6 +111,24 @@ def make_unit(
     )
     _warn_of_user(user, directory, home)
     return systemd.Unit(name, text, user, owned=owned, needed=[*owned, directory / "*"])
+
+
+def check_replaceable(file: Path, target: str) -> None:
+    """Raise `UsageError` if the unit in `file` runs another service than `target`.
+
+    A unit is named after its identity. A ``CIPHERMQ_IDENTITY`` that is still exported from the
+    previous installation would therefore replace the previous service's unit.
+    """
+    try:
+        text = file.read_text(errors="replace")
+    except OSError:
+        return
+    command = re.search(r'^ExecStart=.*? run ("[^"]*"|\S+)', text, re.MULTILINE)
+    if command is not None and command[1] != systemd.command_line([target]):
+        raise UsageError(
+            f"{file} already runs {command[1]}. If {target} is another service, set "
+            f"CIPHERMQ_IDENTITY to its own identity. To replace the unit, add --name {file.stem}"
+        )
 
 
 def _working_directory() -> Path:

@@ -202,6 +202,9 @@ def install(
     else:
         units = [make_unit(program) for program in programs]
         files = _unit_files(units)
+        if not show and name is None and programs[0] not in _OWN_OPTIONS:
+            for target, unit in zip(programs, units, strict=True):
+                application_unit.check_replaceable(directory / f"{unit.name}.service", target)
         steps = _steps(units, installs=not show and (now or directory == _UNITS))
     if show:
         print("\n".join(files.values()), end="")
