@@ -243,8 +243,8 @@ class Administration:
 
         Raises:
             NotFound: The exchange or the queue doesn't exist.
-            AccessRefused: This client is no administrator, and lacks ownership or an access rule
-                for one of the two. Nobody may bind the default exchange.
+            AccessRefused: This client is not an administrator, and neither owns nor has an access
+                rule for the exchange or the queue. Nobody may bind the default exchange.
             ResourceLimit: The broker has as many bindings as it allows.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
@@ -358,8 +358,8 @@ class Administration:
             The number of moved messages.
 
         Raises:
-            NotFound: There is no such queue, as before the first dead letter; or no message can go
-                back because its queue is gone.
+            NotFound: There is no such queue (it is created with the first dead letter), or no
+                message can go back because its original queue is gone.
             QueueFull: No message can go back because its queue is full.
             AccessRefused: This client may not redrive the queue.
             BadRequest: It is not a dead-letter queue, or `messages` is below 1.

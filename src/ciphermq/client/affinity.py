@@ -1,7 +1,7 @@
 """The event loop and the process that a client belongs to.
 
-In any other, its futures would never complete. There the client raises an error at once, instead of
-waiting forever.
+In any other loop or process, the client's futures would never complete. So the client raises an
+error there at once, instead of waiting forever.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from ciphermq.transport.forking import forked
 
 
 class Affinity:
-    """The event loop and the process in which something is made."""
+    """Remembers the event loop and the process in which an object was created."""
 
     __slots__ = ("_loop", "_process")
 
@@ -24,15 +24,17 @@ class Affinity:
 
     @property
     def here(self) -> bool:
-        """Whether the caller runs in that loop. A process that becomes a daemon keeps its loop."""
+        """Whether the caller runs in the remembered loop.
+
+        The process is not compared, because one that forks to become a daemon keeps its loop.
+        """
         try:
             return get_running_loop() is self._loop
         except RuntimeError:
             return False
 
     def check(self) -> None:
-        """Raise `UsageError` in any other loop or process. Called for every message, so it is
-        quick."""
+        """Raise `UsageError` in any other loop or process. This runs for every message."""
         try:
             if get_running_loop() is self._loop:
                 return
@@ -47,6 +49,5 @@ class Affinity:
 
     @property
     def over(self) -> bool:
-        """Whether the loop has ended or belongs to another process: then nothing is left to
-        close."""
+        """Whether the loop is closed or belongs to another process, so nothing is left to close."""
         return self._loop.is_closed() or (os.getpid() != self._process and not self.here)

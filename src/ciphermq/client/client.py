@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _closing: set[asyncio.Task[None]] = set()
-"""Tasks that close dropped clients: an event loop holds its tasks only weakly."""
+"""Strong references to the tasks that close dropped clients. An event loop holds only weak ones."""
 
 
 class Client(Administration):
@@ -72,10 +72,12 @@ class Client(Administration):
     Leaving its `async with` block closes it.
 
     A client is also closed when the program has dropped it and all its senders, receivers and
-    messages. Requests of a closed client raise `UsageError`. While the broker can't serve a
-    request, it answers `Unavailable`: requests that are safe to repeat are retried and raise that
-    when their timeout ends, and the others raise it at once. A client that would not be allowed to
-    see a name gets `AccessRefused` instead of `NotFound`, even if the name doesn't exist.
+    messages. Requests of a closed client raise `UsageError`.
+
+    While the broker can't serve a request, it answers `Unavailable`. A request that is safe to
+    repeat is then retried until its timeout, and other requests raise the error at once. If a
+    client would not be allowed to see a name, it gets `AccessRefused` instead of `NotFound`, even
+    if the name doesn't exist.
 
     Attributes:
         groups: The `Groups` of this client, which creates and changes groups.
@@ -93,8 +95,9 @@ class Client(Administration):
         context.ack_gate = self._receipts.ack_gate
         self._v1: V1Peers | None = None
         self.groups = self._made(Groups(context, self._key_cache.discard))
-        """Names that messages are sealed for, and whose members share a queue."""
-        # Background tasks must not refer to this object, or it is never collected.
+        """Creates and changes the groups that this client owns."""
+        # Background tasks must not refer to this client, or it would never be garbage-collected. So
+        # they get their own `Groups` and a weak proxy.
         background, weak = Groups(context, self._key_cache.discard), proxy(self)
         context.maintenance.schedule = schedule_of(context, background)
         self.requests = Requests(
@@ -114,12 +117,14 @@ class Client(Administration):
         )
 
     def _made(self, made: T) -> T:
-        """Return `made`, which keeps this client open for as long as the program holds it."""
+        """Give `made` a reference to this client, so that the client stays open while it lives."""
         vars(made)["_client"] = self
         return made
 
     def _reply(self, *reply: Any) -> Any:
-        """Answers a request. Receivers and messages hold this method, and so the client."""
+        """Send a reply. Receivers and messages hold this bound method, which keeps the client
+        alive.
+        """
         return self.requests.reply(*reply)
 
     @property
@@ -169,7 +174,8 @@ class Client(Administration):
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
-            ttl: The time to live of each message, unless `send` gives another. None: no expiry.
+            ttl: The time to live of each message, unless `send` gives another, or None for no
+                expiry.
             timeout: How long to wait for a confirmation. The default is the client's
                 `send_timeout`.
             window: How many batches may be unconfirmed. The default is the client's `send_window`.
@@ -218,7 +224,7 @@ class Client(Administration):
         return self._v1
 
     onex = v1
-    """An alias, from the first release."""
+    """The name that `v1` had in the first release."""
 
     def receiver(
         self,
@@ -255,15 +261,16 @@ class Client(Administration):
                 forever.
             name: The consumer's name. A receiver replaces this client's earlier one of the same
                 name.
-            exclusive: Whether to be the queue's only consumer. While the queue has another, this
-                receiver is a standby, and then takes over in the queue's order. On a cluster or
-                an older broker, receiving raises `PreconditionFailed`.
+            exclusive: Whether to be the queue's only consumer. While the queue has another
+                consumer, this receiver waits as a standby, and later takes over without changing
+                the order of the messages. On a cluster or an older broker, receiving raises
+                `PreconditionFailed`.
             max_payload: The largest payload to keep in memory, in bytes. A larger one is in
                 `Message.file`.
             directory: The directory for the files of larger payloads, which are not encrypted. The
                 default is `payloads` in the identity's directory.
-            senders: The senders to accept: clients, groups whose members count, and patterns of
-                clients such as `"web-*"`. None accepts every client of the CA.
+            senders: The senders to accept: client ids, groups (for all their members), and patterns
+                of client ids such as `"web-*"`. None accepts every client of the CA.
             routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
                 `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
                 route.
@@ -314,7 +321,7 @@ class Client(Administration):
         return receiver
 
     def _directory(self, given: str | Path | None) -> Path:
-        """Where large payloads go."""
+        """Return the directory for large payloads: `given`, or else the identity's default."""
         return (
             self.identity.state / "payloads"
             if given is None
@@ -326,8 +333,8 @@ class Client(Administration):
     ) -> ArrivalQueue:
         """Internal: make the queue in which a subscription's batches wait for their large payloads.
 
-        `max_payload`: the largest payload to keep in memory, in bytes. `directory`: where larger
-        payloads go. None: `payloads` in the identity's directory. Returns an empty queue.
+        Payloads of up to `max_payload` bytes are kept in memory. Larger ones go to `directory`, by
+        default `payloads` in the identity's directory.
         """
         return ArrivalQueue(
             self._unsealer, source, max_payload=max_payload, directory=self._directory(directory)
@@ -381,8 +388,8 @@ class Client(Administration):
         Args:
             queue: The queue. The default is this client's inbox queue.
             messages: How many messages to ask for. Batches come whole, so there may be more.
-            senders: The senders to accept: clients, groups whose members count, and patterns of
-                clients such as `"web-*"`. None accepts every client of the CA.
+            senders: The senders to accept: client ids, groups (for all their members), and patterns
+                of client ids such as `"web-*"`. None accepts every client of the CA.
             routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
                 `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
                 route.
@@ -418,14 +425,8 @@ class Client(Administration):
     ) -> list[UnsealedBatch]:
         """Internal: take the oldest batches of a queue, as `fetch` does, and open them.
 
-        `queue`: the queue. None: this client's inbox queue. `senders`: the senders to accept:
-        clients, groups whose members count, and patterns of clients such as `"web-*"`. None accepts
-        every client of the CA. `routes`: the routes to accept, as the sender has signed them:
-        `"QUEUE"`, `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts
-        every route. `max_size`: the largest payload to accept, in bytes. None accepts any size.
-        Returns the opened batches, for the caller to settle. Raises `Refused` or `ReceiverFault` or
-        `TransportError`. Cancellation: the messages are requeued, at the latest when the connection
-        ends.
+        The arguments and cancellation are as in `fetch`. Returns the opened batches, which the
+        caller must settle. Raises `Refused`, `ReceiverFault` or `TransportError`.
         """
         return await fetch(
             self._context,
@@ -577,8 +578,8 @@ class Client(Administration):
     async def register_key(self) -> bytes:
         """Register this client's key record, so that others can seal messages for it.
 
-        This also creates the client's inbox queue, and renews the record if needed. Receivers do it
-        by themselves.
+        This also creates the client's inbox queue, and renews the record if needed. A receiver
+        registers the record by itself.
 
         Returns:
             The signed key record.
@@ -616,7 +617,7 @@ class Client(Administration):
         return await self._context.register_key()
 
     async def key_record(self, client: str) -> VerifiedRecord:
-        """Fetch a client's key record, bypassing the cache, and verify it as before sealing.
+        """Fetch a client's key record, bypassing the cache, and verify it as a sender would.
 
         Args:
             client: The client id.
@@ -717,7 +718,7 @@ class Client(Administration):
         Receivers requeue their unsettled messages, and senders wait up to `close_timeout` for their
         confirmations. A second call does nothing.
 
-        Neither does a call after the event loop has ended, or in a forked child.
+        A call after the event loop has ended, or in a forked child, does nothing either.
 
         Args:
             error: The exception that ends the client's use, if any. It decides how receivers settle
@@ -733,7 +734,8 @@ class Client(Administration):
         self._finaliser.cancel()
         interrupted = error is not None and not isinstance(error, Exception)
         limit = 0.0 if interrupted else self._context.timeouts.close
-        # If one fails to close, the others are still closed. Last in, first out.
+        # The stack runs every step even if one fails. It runs them in reverse order, so the
+        # connection is closed last.
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._context.close, limit)
             stack.callback(self._publisher.close)
@@ -756,8 +758,10 @@ def _close_dropped(
     publisher: OrderedPublisher,
     requests: Requests,
 ) -> None:
-    """Close what is left of a collected client. A sender with unconfirmed messages would have kept
-    it alive, so there is none."""
+    """Close the remaining parts of a client that was garbage-collected.
+
+    No sender needs to be flushed: one with unconfirmed messages would have kept the client alive.
+    """
 
     async def close() -> None:
         async with AsyncExitStack() as stack:

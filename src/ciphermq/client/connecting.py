@@ -43,7 +43,8 @@ class ConnectContext:
         if self._client is not None:
             await self._client.close(error)
 
-    if not TYPE_CHECKING:  # a type checker goes on refusing a plain `with`
+    if not TYPE_CHECKING:
+        # These methods are hidden from type checkers, so that they still reject a plain `with`.
 
         def __enter__(self) -> None:
             raise TypeError(
@@ -52,7 +53,7 @@ class ConnectContext:
             )
 
         def __exit__(self, *_: object) -> None:
-            """Python looks for this before it calls `__enter__`."""
+            """Do nothing. Without this method, `with` would fail before it calls `__enter__`."""
 
 
 def connect(
@@ -147,7 +148,7 @@ def connect(
 
 
 def _identity_of(who: Identity | str | Path | None, passphrase: str | None) -> Identity:
-    """The identity that `who` selects. Also imports all that a client needs."""
+    """Return the identity that `who` selects, and import the client's modules in this thread."""
     import_module("ciphermq.client.client")
     from ciphermq.client.identity.identity import Identity
 

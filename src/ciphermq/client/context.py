@@ -82,13 +82,17 @@ class ClientContext:
         self.store = StoreChanges(self.register_key, lambda: self.connection.current)
         self.topology = KeptTopology(self.store, self.register_key, lambda: self.connection.current)
         self.consumers: dict[Callable[[float], Awaitable[None]], None] = {}
-        """Each stops a running consumer within the given seconds; `close` calls those left."""
+        """For each running consumer, a function that stops it within the given seconds. `close`
+        calls those that remain.
+        """
         self.on_settled: Callable[..., None] | None = None
-        """Returns a receipt for messages that ask for one: `ReceiptSender.note`."""
+        """The hook that sends receipts for settled messages that ask for one:
+        `ReceiptSender.note`.
+        """
         self.ack_gate: Callable[..., AckGate | None] = lambda _: None
-        """Tells what a batch's acks wait for: `ReceiptSender.ack_gate`."""
+        """The hook that says what a batch's acks must wait for: `ReceiptSender.ack_gate`."""
         self.presented = identity.certificate
-        """The certificate that the identity had at its last connection."""
+        """The certificate that the client presented for its latest connection."""
         self.witness = AuditWitness(identity.state / AUDIT_HEADS)
 
     @property
@@ -97,9 +101,13 @@ class ClientContext:
         return self.identity.name
 
     async def start(self, wait: float) -> None:
-        """See `ReconnectingConnection.start`. First raises `CertificateError` when this client's
-        certificate is not valid now, since the broker's refusal would say less, and a `TokenError`
-        when its token can't be used. An unavailable token is only logged."""
+        """Check the identity, make the first connection, and start the maintenance jobs.
+
+        See `ReconnectingConnection.start` for `wait`. Raises `CertificateError` before connecting
+        if this client's certificate is not valid now, because the broker's refusal would explain
+        less. Raises a `TokenError` if the hardware token can't be used, but only logs an
+        unavailable one.
+        """
         if not await in_thread(self._must_recover):
             await in_thread(self._check_certificate)
         if not self.identity.told:
@@ -112,8 +120,12 @@ class ClientContext:
         self.maintenance.start()
 
     async def close(self, limit: float) -> None:
-        """End the connection. Waits up to `limit` seconds for what was begun at the start."""
-        # A cancellation ends one wait. The rest is still closed: last in, first out.
+        """Stop the consumers, and close the connection.
+
+        Waits up to `limit` seconds for the maintenance jobs that began at the first connection.
+        """
+        # A cancellation ends only the current step. The stack still runs the remaining steps, in
+        # reverse order.
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self.witness.close)
             stack.push_async_callback(self.store.close)
@@ -127,7 +139,7 @@ class ClientContext:
     # --- requests -------------------------------------------------------------------------------
 
     async def connected(self) -> BrokerConnection:
-        """The connection, which is awaited until the request timeout."""
+        """Return the connection, and wait up to the request timeout if there is none."""
         return await self.connection.wait_connected(self.timeouts.request)
 
     async def request(
@@ -139,12 +151,14 @@ class ClientContext:
         limit: float | None = None,
         **members: Any,
     ) -> Any:
-        """The result of a request, sent once there is a connection.
+        """Wait for a connection, send a request, and return its result.
 
-        `again`: the request may be sent twice, so it is repeated when a connection ends and, with
-        `retry`, while the broker answers `Unavailable`; all within `limit` seconds (by default the
-        timeout for requests). Raises the broker's refusal, `WaitTimeout`, or (not `again`)
-        `ConnectionLost`: then the request may have been carried out.
+        Set `again` if the request is safe to repeat. It is then repeated when a connection ends
+        and, with `retry`, while the broker answers `Unavailable`. All this happens within `limit`
+        seconds, by default the request timeout.
+
+        Raises the broker's refusal, `WaitTimeout`, or `ConnectionLost`. After `ConnectionLost`, the
+        request may have been carried out.
         """
         limit = self.timeouts.request if limit is None else limit
         if not again:
@@ -155,7 +169,7 @@ class ClientContext:
     async def _repeat(
         self, work: Callable[[BrokerConnection], Awaitable[T]], limit: float, *, retry: bool = True
     ) -> T:
-        """The result of `work`, which is repeated as `request` repeats a request."""
+        """Call `work` with a connection, and repeat it as `request` does with `again`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + limit
         self.connection.check_open()
@@ -166,8 +180,9 @@ class ClientContext:
                 try:
                     return await work(connection)
                 except ConnectionLost as lost:
-                    # A broker that replaces each connection before it ends could otherwise hold up
-                    # a request for ever, and with it the deletion of old keys.
+                    # A hostile broker could have each connection replaced before ending it, so that
+                    # waiting for a connection never times out. Without this check, it could delay a
+                    # request, and so the deletion of old keys, forever.
                     if loop.time() > deadline and not self.connection.closed:
                         raise WaitTimeout(
                             f"the broker has not answered a request within {limit:g} s: {lost}"
@@ -186,7 +201,7 @@ class ClientContext:
         try:
             connection = await self._open_with_fresh_time()
         except TlsFailed:
-            # If our own files explain the failure, this error also says what to do.
+            # If our own certificate is the cause, raise that error, which says what to do.
             await in_thread(self._check_certificate)
             if not await expired_crl.replace(
                 self.identity,
@@ -213,17 +228,21 @@ class ClientContext:
         return connection
 
     def _check_certificate(self) -> None:
-        """Raise as `Identity.check` does, except for a CRL that the broker's may replace."""
+        """Raise as `Identity.check` does, except for a CRL that the broker's CRL may replace."""
         try:
             self.identity.check(now_ms())
         except ClockWrong:
-            self.refresh()  # the former certificate may be valid
+            # The certificate isn't valid yet, but reloading may fall back to the previous one.
+            self.refresh()
             if not dates.has_begun(self.identity.certificate, now_ms()):
                 raise
 
     async def _open_with_fresh_time(self) -> BrokerConnection:
-        """Connect again if the machine was suspended meanwhile. The time in the broker's HELLO may
-        then be old, and every send on that connection would raise `ClockWrong`."""
+        """Open a connection, and open another if the first took long, as across a suspend.
+
+        The time in the first HELLO may then be outdated, and every send on that connection would
+        raise `ClockWrong`.
+        """
         steady = SteadyClock()
         began_ms = steady()
         connection = await self._open_once()
@@ -243,13 +262,17 @@ class ClientContext:
         )
 
     def _newest_context(self) -> ssl.SSLContext:
-        """Read for each connection: a renewed certificate or a newer CRL applies at once."""
+        """Return a TLS context from the newest files, so that a renewed certificate or CRL
+        applies.
+        """
         self.refresh()
         self.presented = self.identity.certificate
         return self.identity.ssl_context()
 
     def _check_broker(self, connection: BrokerConnection) -> None:
-        """Raise `CertificateError` for a broker that a CRL from during the handshake revokes."""
+        """Raise `CertificateError` if the broker is revoked by a CRL that came during the
+        handshake.
+        """
         if connection.transport is not None:
             certificate = names.load(connection.transport.peer_certificate)
             self.identity.verifier.check_not_revoked(certificate)

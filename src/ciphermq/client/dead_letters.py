@@ -1,9 +1,11 @@
 """Opens, redrives and drops single dead letters.
 
-A *broker id* names a message by what the broker can see: the id of its sealed batch plus its index
-there. That is the message's own id, except for an Outbox's messages, whose ids are sealed.
+A *broker id* identifies a message by what the broker can see: the id of its sealed batch plus its
+index in the batch. It equals the message's own id, except for an Outbox's messages, whose own ids
+are inside the seal.
 
-Opening a dead letter is no delivery: nothing is acked, no Inbox hears of it, no receipt is sent.
+Opening a dead letter is not a delivery: nothing is acked, no Inbox records it, and no receipt is
+sent.
 """
 
 from __future__ import annotations
@@ -83,7 +85,8 @@ async def ask_about(
             "letter: upgrade it"
         )
     request = partial(connection.request, kind, queue=queue, broker_id=wanted.bytes)
-    if kind is not frames.DeadRead:  # a cluster may refuse a redrive that it has partly done
+    if kind is not frames.DeadRead:
+        # Only a read is retried, because a cluster may refuse a redrive that it has partly done.
         return await request()
     return await while_unavailable(request, context.timeouts.request)
 
@@ -111,7 +114,8 @@ async def open_dead_letters(
     for row in islice(_checked(rows, list[_DeadBatch]), most):
         wanted = broker_ids(row.batch_id, row.bitmap, row.count)[: most - len(found)]
         if wanted and row.dead is not None:
-            with suppress(NotFound):  # a receiver holds it, or it has left meanwhile
+            with suppress(NotFound):
+                # A receiver may hold the dead letter, or it may have left the queue meanwhile.
                 found += await _read(context, groups, queue, wanted)
     return found
 
@@ -125,8 +129,10 @@ class MessageIdReader:
         self._groups = GroupKeys(context)
 
     async def read(self, wanted: list[str]) -> list[str]:
-        """Return the ids for these broker ids of one batch, or an empty list if the batch can't be
-        opened or has left the queue."""
+        """Return the messages' own ids for the broker ids `wanted`, which share one batch.
+
+        Returns an empty list if the batch can't be opened or has left the queue.
+        """
         if not wanted:
             return []
         try:
@@ -171,13 +177,15 @@ async def _open(
         return _Content(*identity.v1.open(batch.sealed, identity.name, batch.published_ms), 1, None)
     parsed = envelope.parse(batch.sealed)
     header = parsed.header
-    # Expiry is a common reason for a dead letter, and nothing acts on this one. Every other check
-    # applies, and the signature is still checked against the header's original bytes.
+    # Skip the expiry check: expiry is a common reason for a dead letter, and this message is only
+    # displayed, not handled. Every other check applies, and the signature is still checked against
+    # the header's original bytes.
     unexpired = copy(parsed)
     unexpired.header = replace(header, expires_ms=0)
     check = partial(verify, unexpired, verifier=identity.verifier, now_ms=now_ms())
     if (addressee := groups.addressee(header.receivers)) is None:
-        check(receiver=header.receivers[0].client)  # only a genuine batch may cause a look-up
+        # Verify first, so that a forged batch can't make us look up a group.
+        check(receiver=header.receivers[0].client)
         found = await groups.find(header, queue)
         if isinstance(found, Postponed):
             raise KeyMissing(f"{identity.name!r} lacks the group's key of this batch")
@@ -188,7 +196,8 @@ async def _open(
 
 
 def _describe(content: _Content, batch: _DeadBatch, broker_id: str) -> dict[str, Any]:
-    # By the signed id, or a broker could show one message under the name of another.
+    # Use the signed batch id if there is one. Otherwise a broker could show one message under
+    # another's id.
     batch_id = batch.batch_id if content.sender is None else content.batch_id
     index = uuid.UUID(broker_id).int - int.from_bytes(batch_id, "big")
     if not 0 <= index < content.count:

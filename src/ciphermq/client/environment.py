@@ -1,6 +1,7 @@
 """The variables that name a client's broker and identity, and the identity that they select.
 
-`connect` imports this module, so it imports the identity's code only when it opens one.
+`connect` imports this module, so it must load quickly. The identity's code is imported only when an
+identity is opened.
 """
 
 from __future__ import annotations

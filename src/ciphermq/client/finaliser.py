@@ -19,7 +19,8 @@ _due: deque[Finaliser] = deque()
 class Finaliser:
     """Calls `clean_up` when `owner` has been collected; not at the interpreter's exit.
 
-    `clean_up` must not refer to `owner`. It runs in any thread, at any point: it must not wait.
+    `clean_up` must not refer to `owner`. It can run in any thread at any point, so it must not
+    block.
     """
 
     def __init__(self, owner: object, clean_up: Callable[[], object]) -> None:
@@ -28,7 +29,7 @@ class Finaliser:
         self._finalize.atexit = False
 
     def cancel(self) -> bool:
-        """Leave the clean-up to the caller. Returns False if it was begun or cancelled before."""
+        """Cancel the clean-up. Return False if it has already begun or been cancelled."""
         self._finalize.detach()
         return self._take() is not None
 
@@ -41,7 +42,8 @@ class Finaliser:
         _due.append(self)
         if _after_collection not in gc.callbacks:
             gc.callbacks.append(_after_collection)
-        # Does nothing during a collection. Otherwise it is the short one whose end is awaited.
+        # If a collection is running, this call does nothing, and the clean-up follows that
+        # collection. Otherwise it starts a short collection, whose end triggers the clean-up.
         gc.collect(0)
 
     def run(self) -> None:

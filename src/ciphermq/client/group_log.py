@@ -1,14 +1,15 @@
 """The write-ahead log of a group's owner: what it has signed, and what the broker has confirmed.
 
-A record that has left the process counts as published: a hostile broker can answer with an error
-and still give the record to senders and members. So the owner stores each record before it sends
-it, and makes the next one from it. Two files in the identity's ``groups/`` store this::
+A record that has left the process counts as published, because a hostile broker can answer with an
+error and still give the record to senders and members. So the owner stores each record before
+sending it, and derives the next record from it. Each group has two files in the identity's
+``groups/``::
 
     NAME.pem     the newest record that was signed here
     NAME.json    its `SigningState`; without this file the record counts as confirmed
 
-The state is written first. After a crash between the two writes it describes a record that nobody
-has seen, and at worst the owner signs one record more than it had to.
+The state is written first. After a crash between the two writes, it describes a record that nobody
+has seen. At worst, the owner then signs one unnecessary record.
 """
 
 from __future__ import annotations
@@ -32,11 +33,13 @@ from ciphermq.protocol import grouprecord
 from ciphermq.protocol.grouprecord import GroupRecord
 
 MAX_REMOVED: Final = 1024
-"""Removed members that a state remembers, the latest ones: four times a full group."""
+"""How many of the most recently removed members are remembered. This is four full groups."""
 _MAX_STATE_FILE: Final = 256 * 1024
-"""Bytes. `MAX_REMOVED` of the longest client ids take about a quarter of it."""
+"""The maximum size of a state file. `MAX_REMOVED` of the longest client ids take a quarter."""
 _LOCK_POLL: Final = 0.02
-"""Seconds between attempts to take the lock. A thread that waited for it could not be cancelled."""
+"""Seconds between attempts to take the lock. We poll, because a thread that blocks on the lock
+could not be cancelled.
+"""
 
 
 class SigningState(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,8 +48,9 @@ class SigningState(msgspec.Struct, frozen=True, kw_only=True):
     signed: int = 0
     """The highest version that was signed here."""
     confirmed: int = 0
-    """The version of the last record that the broker is known to have had. The broker's record is
-    news only if its version is higher."""
+    """The last version that the broker is known to have had. A record from the broker tells us
+    something new only if its version is higher.
+    """
     removed: tuple[str, ...] = ()
     """Former members, in the order of their removal."""
     new_key: bool = False
@@ -54,7 +58,7 @@ class SigningState(msgspec.Struct, frozen=True, kw_only=True):
     creating: bool = False
     """Whether the group is new: the broker has confirmed none of its records."""
     replaced_ms: dict[str, int] = {}
-    """With a rotation schedule: when each former key was replaced, by a hash of it."""
+    """When each former key was replaced, by a hash of the key. Only a rotation schedule uses it."""
 
     @property
     def pending(self) -> bool:
@@ -63,7 +67,7 @@ class SigningState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GroupLog:
-    """The signed records of one identity's groups. All methods but `locked` wait for the disk."""
+    """The signed records of one identity's groups. All methods but `locked` block on the disk."""
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
@@ -81,18 +85,23 @@ class GroupLog:
             try:
                 yield
             finally:
-                # Closing alone would leave the lock with a child that was forked meanwhile.
+                # Unlock explicitly, because a child that was forked meanwhile shares the
+                # descriptor, and would keep the lock after we close ours.
                 fcntl.flock(descriptor, fcntl.LOCK_UN)
                 os.close(descriptor)
 
     def read(self, group: str) -> tuple[GroupRecord | None, SigningState]:
-        """The newest record that was signed here, and its state. The record needs no check, and may
-        be signed with a former certificate key."""
+        """Return the newest record that was signed here, or None, and the group's state.
+
+        The record is our own, so it is not verified. It may be signed with a former certificate
+        key.
+        """
         data = self._identity.groups.read(group)
         record = None if data is None else grouprecord.parse(data).record
         state = self._read_state(group)
         if record is not None and record.version > state.signed:
-            # An imported identity has no state, and earlier releases don't update it.
+            # The state is missing or outdated: an imported identity has none, and earlier releases
+            # don't update it. We treat the record as confirmed.
             state = SigningState(signed=record.version, confirmed=record.version)
         return record, state
 
@@ -110,8 +119,11 @@ class GroupLog:
         return state
 
     def remove(self, group: str) -> None:
-        """Remove a group's record. The state of an unconfirmed one stays: the trust file lacks its
-        version, which a later group of that name must exceed."""
+        """Remove a group's record and its state.
+
+        If the record is unconfirmed, the state is kept. The trust file lacks that record's version,
+        and a later group of the same name must exceed it.
+        """
         self._identity.groups.remove(group)
         if not self._read_state(group).pending:
             path = self._state_path(group)
@@ -135,7 +147,9 @@ class GroupLog:
         with disk.writing(path):
             if not path.exists():
                 disk.make_private_directory(path.parent)
-                disk.sync_name(path.parent)  # whoever made it may have died before its sync
+                # Sync even an existing directory, because its creator may have died before syncing
+                # it.
+                disk.sync_name(path.parent)
             disk.write_file(path, msgspec.json.encode(state) + b"\n", replace=True)
 
     def _state_path(self, group: str) -> Path:

@@ -1,22 +1,22 @@
 """The groups that a client owns: it makes and changes them by signing their records.
 
-Every record that was ever signed counts as published, whatever the broker answered: it is stored
-before it is sent (`ciphermq.client.group_log`), the next change begins with it, and the client
-signs successors until the broker has confirmed one.
+Every record that was ever signed counts as published, whatever the broker answered. A record is
+stored before it is sent (`ciphermq.client.group_log`), and the next change starts from it. The
+client keeps signing successors until the broker has confirmed one.
 
-Another machine with this identity may have signed records too. The broker stores a record only in
-the place of the one that the owner has last seen there, so an honest broker lets no change undo
-another. When the records of two machines have diverged, the next one has the members of the
-broker's record without those that were removed here, and the keys of both.
+Another machine with this identity may have signed records too. The broker accepts a record only as
+a replacement for the version that the owner last saw there, so with an honest broker no change
+undoes another. If the records of two machines have diverged, the next record has the members of the
+broker's record, minus those that were removed here, and the keys of both records.
 
 Adding a member takes two records. The first lists the member's certificate. Once the broker has
 confirmed it, the second gives the member the present secret.
 
-When a member leaves, the group gets a new secret for those who stay. It also gets one when a
-certificate is revoked that a member has had since the last new secret. If one of them has no valid
-key record at that moment, it stays a member and later gets the secret as a new member does. The
-client makes a new record every day. An owner with a rotation schedule also makes new secrets and
-deletes old ones: see `ciphermq.client.rotation.group_schedule`.
+When a member leaves, the group gets a new secret for the remaining members. It also gets a new
+secret when a certificate is revoked that a member has used with the current secret. A member that
+has no valid key record at that moment stays a member, and later gets the secret as a new member
+would. The client makes a new record every day. An owner with a rotation schedule also makes new
+secrets and deletes old ones: see `ciphermq.client.rotation.group_schedule`.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ if TYPE_CHECKING:
 
 _DAY_MS: Final = limits.DAY * 1000
 _ATTEMPTS: Final = 5
-"""How often a change is made again because another machine has changed the group meanwhile."""
+"""The most attempts at one change, when another machine changes the group at the same time."""
 _FINAL_REFUSALS: Final = (AccessRefused, BadRequest, PreconditionFailed, ResourceLimit)
 """Answers after which an honest broker doesn't have the record, and won't take it later."""
 
@@ -97,14 +97,14 @@ class _Basis(NamedTuple):
     """What a group's next record is made from."""
 
     record: GroupRecord | None
-    """None: there is no such group."""
+    """The record to start from, or None if there is no such group."""
     state: SigningState
     registered: int
-    """The version that the broker has; 0: none."""
+    """The version of the broker's record, or 0 if the broker has none."""
     diverged: GroupRecord | None = None
-    """A record signed on this machine.
+    """This machine's newest record, if it may have diverged from `record`.
 
-    `record` is another machine's, and may not follow from it.
+    In that case, `record` comes from another machine, which may not have known this one.
     """
 
     @property
@@ -122,7 +122,11 @@ class _Basis(NamedTuple):
 
     @property
     def clients(self) -> set[str]:
-        """The members. A removal changes the key, so a record with that key includes it."""
+        """The group's members.
+
+        A removal changes the group's key. So if the two records have different keys, `record` may
+        lack this machine's removals, and we apply them here.
+        """
         clients = set[str]() if self.record is None else {*self.record.clients}
         return clients - {*self.state.removed} if self.has_two_keys else clients
 
@@ -137,10 +141,12 @@ class _Basis(NamedTuple):
         )
 
     def withholds_secret(self, client: str, key: _MemberKey | _Unusable) -> bool:
-        """Whether the broker must confirm a record with this member's certificate first.
+        """Return whether this member's secret must wait until the broker lists its certificate.
 
-        A refused record would give the member the group's keys, while senders still get the record
-        before it. If the certificate were then revoked, they would seal to a key that a thief has.
+        Otherwise a record that the broker refuses would give the member the group's keys, while
+        senders still get the previous record, which doesn't list that certificate. If the
+        certificate were then revoked, senders would not notice, and would seal to a key that a
+        thief has.
         """
         if self.record is None or isinstance(key, _Unusable):
             return False
@@ -153,20 +159,21 @@ class _Basis(NamedTuple):
 class Groups:
     """Creates and changes groups, whose members share a key and a queue.
 
-    `Client.groups` is this object. A group's name is its owner's, a slash and a second part, such
-    as `alice/orders`, and only the owner changes it.
+    `Client.groups` is this object. A group's name consists of its owner's name, a slash and a
+    second part, such as `alice/orders`. Only the owner can change the group.
 
     Methods that return a group's record return it verified, with `group`, `owner`, `clients`,
     `version`, `not_before_ms` and `not_after_ms`.
 
-    A change counts once its record is signed, even if the call then fails or is cancelled. The
-    client sends such a record again within an hour and at its next connection. Repeat the call so
-    that senders learn of the change at once.
+    A change takes effect once its record is signed, even if the call then fails or is cancelled.
+    The client sends such a record again within an hour and at its next connection. Repeat the call
+    so that senders learn of the change at once.
     """
 
     def __init__(self, context: ClientContext, discard_key: Callable[[str], None]) -> None:
-        """`discard_key` is called with the name of a group that has a new record: this client must
-        not go on sealing to the key of the last one."""
+        """`discard_key` is called with a group's name when the group has a new record, so that this
+        client stops sealing to the previous record's key.
+        """
         self._context = context
         self._discard_key = discard_key
         self._signed = GroupLog(context.identity)
@@ -179,7 +186,7 @@ class Groups:
     # --- for everybody --------------------------------------------------------------------------
 
     async def show(self, name: str) -> VerifiedGroup:
-        """Fetch the newest record of any group, and verify it as before sealing.
+        """Fetch the newest record of any group, and verify it as a sender would.
 
         Args:
             name: The group.
@@ -198,7 +205,7 @@ class Groups:
         """
         name = arguments.name("name", name)
         if ids.check_group(name) == self._context.name:
-            # A client that has just connected may be about to replace this record.
+            # Just after connecting, the owner's maintenance jobs may be replacing this record.
             await self._context.maintenance.started(self._context.timeouts.request)
         record = await group_record(self._context, name)
         self._discard_key(name)
@@ -229,9 +236,9 @@ class Groups:
         Args:
             name: The group's name, which begins with this client's id and a slash.
             members: The other members. This client is always one.
-            days: How long each record is valid, 1 to 365 whole days. Meanwhile a hostile broker
-                can hide a member's removal from a sender, and others can send while this client is
-                offline. With a rotation schedule, it is `offline_days` + 1 at most.
+            days: How long each record is valid, 1 to 365 whole days. For that long, others can send
+                while this client is offline, but a hostile broker can also hide a member's removal
+                from a sender. With a rotation schedule, it is `offline_days` + 1 at most.
 
         Returns:
             The group's first record.
@@ -259,7 +266,7 @@ class Groups:
         return await self._change(name, first, days)
 
     async def add(self, name: str, *members: str) -> VerifiedGroup:
-        """Add members. They get all former keys that the group has, too.
+        """Add members. They also get all the former keys that the group still has.
 
         Args:
             name: The group.
@@ -284,8 +291,8 @@ class Groups:
     async def remove(self, name: str, *members: str) -> VerifiedGroup:
         """Remove members, and give the group a new key.
 
-        The broker ends their receivers. They can't open what is sealed with the new record, but
-        they keep the keys for everything before.
+        The broker ends the removed members' receivers. Removed members can't open what is sealed
+        with the new record, but they keep the keys for everything before.
 
         Args:
             name: The group.
@@ -372,11 +379,12 @@ class Groups:
         return lost
 
     async def keep(self, *, starting: bool = False) -> None:
-        """Internal: renew the records that are due, and log errors so that one group doesn't stop
-        the others.
+        """Internal: renew the records that are due.
 
-        `starting`: ask the broker only about the groups that are due by this identity's directory.
-        Cancellation: A change that was already signed still counts.
+        Errors are logged, so that one group doesn't stop the others.
+
+        With `starting`, ask the broker only about the groups whose local records are due. If the
+        call is cancelled, a change that was already signed still counts.
         """
         for name in await self.names():
             try:
@@ -421,7 +429,8 @@ class Groups:
         identity = self._context.identity
         if record is None or record.certificate_sha256 != identity.signer.certificate_sha256:
             return True
-        # A new CRL may list a certificate that a member got after the last record.
+        # A CRL that is newer than the record may revoke a certificate that a member got after the
+        # record was made.
         made_ms, lists = record.not_before_ms, identity.verifier.revocation_lists
         if any(crl.this_update_ms > made_ms for crl in lists):
             return True
@@ -451,7 +460,8 @@ class Groups:
         async with self._signed.locked(self._context.timeouts.send):
             try:
                 yield
-            except (CipherMQError, asyncio.CancelledError):  # the caller's timeout cancels it
+            except (CipherMQError, asyncio.CancelledError):
+                # A caller's timeout arrives as a cancellation.
                 try:
                     await in_thread(self._retire_former_key, name)
                 finally:
@@ -488,7 +498,8 @@ class Groups:
             except CipherMQError as error:
                 withdrawn = state.creating and isinstance(error, _FINAL_REFUSALS)
                 if withdrawn:
-                    # No later group of this name gets this key, or has a lower version.
+                    # It is safe to forget this record, because a later group of this name gets a
+                    # new key and a higher version.
                     await in_thread(self._signed.remove, name)
                 if isinstance(error, PreconditionFailed) and attempt < _ATTEMPTS:
                     replaced, basis = basis.registered, await self._basis(name)
@@ -507,21 +518,27 @@ class Groups:
             self._discard_key(name)
             if not any(basis.withholds_secret(*each) for each in keys.items()):
                 return verified
-            # Nothing is fetched again: a broker's answers could keep this loop going.
+            # The broker now lists the new certificates, so a second record can add the withheld
+            # secrets. We reuse the keys, because a broker could keep this loop going if we fetched
+            # them again.
             basis, change = _Basis(verified, state, verified.version), partial(_clients, name)
 
     async def _cut_off(self, name: str, basis: _Basis) -> int:
-        """The next record leaves out the keys that were replaced before this time."""
+        """Return the cut-off time: the next record drops the keys that were replaced before it."""
         if self._schedule is None or not any(map(self._is_new_period, basis.records)):
             return 0
         return await self._schedule.cut_off(name, basis.state.replaced_ms)
 
     def _retire_former_key(self, name: str) -> None:
-        """After an unconfirmed change of the key, stop this identity's own senders from using the
-        former one, which a removed member has."""
+        """Stop this identity's own senders from using a key that an unconfirmed record replaced.
+
+        A removed member has that key. Verifying the new record stores its version, so the previous
+        record is refused from then on.
+        """
         _, state = self._signed.read(name)
         if state.new_key and (record := self._context.identity.groups.read(name)) is not None:
-            with suppress(KeyRecordError):  # its certificate is void, and so is the record
+            with suppress(KeyRecordError):
+                # If the record's certificate is no longer valid, the record isn't either.
                 self._verify(name, record)
 
     def _confirm(
@@ -530,11 +547,14 @@ class Groups:
         return self._verify(name, record), self._signed.confirm(name, state)
 
     def _verify(self, name: str, record: bytes) -> VerifiedGroup:
-        """Verify an own group's record, and remember its version unless a higher one was seen."""
+        """Verify the record of an own group, and remember its version unless a higher one
+        is known.
+        """
         identity, now = self._context.identity, now_ms()
         try:
             return identity.accept_group(record, name, now, ended=True)
-        except KeyRecordRolledBack:  # the last check, so the certificate key is this identity's
+        except KeyRecordRolledBack:
+            # The version is checked last, so the certificate key has passed as this identity's.
             return group_records.verify(
                 record, expected_group=name, verifier=identity.verifier, now_ms=now, ended=True
             )
@@ -569,7 +589,8 @@ class Groups:
             try:
                 theirs = identity.accept_group(found, name, now_ms(), ended=True)
             except KeyRecordRevoked as error:
-                # Going on from `own` could bring back a member that another copy has removed.
+                # We don't continue from `own`, because that could bring back a member that another
+                # copy of the identity has removed.
                 raise KeyRecordRevoked(
                     f"a revoked certificate has signed the newest record of the group {name!r}. "
                     "Run `ciphermq groups renew` with a new certificate on the copy that signed "
@@ -577,7 +598,8 @@ class Groups:
                     "waiting messages, and create the group again"
                 ) from error
         elif found == identity.groups.read(name):
-            if state.pending:  # only the answer was lost
+            if state.pending:
+                # The broker has our record, so only its confirmation was lost.
                 with suppress(KeyRecordError):
                     self._verify(name, found)
                 state = self._signed.confirm(name, state)
@@ -593,14 +615,17 @@ class Groups:
         return _Basis(theirs, state, registered, diverged)
 
     def _may_diverge(self, own: GroupRecord, theirs: GroupRecord, state: SigningState) -> bool:
-        """False if `theirs` has replaced the key of `own`, or belongs to a group that was made
-        after this one was deleted.
+        """Return whether `theirs` may lack changes that were made in `own`.
+
+        It can't if it has replaced the key of `own`, or belongs to a new group that was made after
+        the group of `own` was deleted.
         """
         if own.public_key == theirs.public_key:
             return True
         own_keys, their_keys = self._open(own), self._open(theirs)
         if {*own_keys}.isdisjoint(their_keys):
-            # A schedule may have deleted the common keys, and an unconfirmed removal must hold.
+            # With no key in common, `theirs` is normally a new group. But a schedule may have
+            # deleted the common keys, and an unconfirmed removal must not be lost then.
             return state.new_key and self._is_outlived(own)
         return own_keys[0] not in their_keys
 
@@ -613,7 +638,8 @@ class Groups:
     async def _keys(self, clients: set[str], before: GroupRecord | None) -> MemberKeys:
         """Return the present keys of these clients.
 
-        An unusable key raises only for a new member.
+        An unusable key is raised as an error for a new member, and returned as one for an existing
+        member.
         """
         known = {} if before is None else {member.client for member in before.members}
         for client in clients:
@@ -637,7 +663,8 @@ class Groups:
             return error
         key = ReceiverKey(client, record.key_id, record.suite, record.public_key)
         try:
-            # Otherwise one member's key would stop each new record, also another's removal.
+            # Check the key now. Otherwise one member's bad key would make every new record fail,
+            # even a record that removes another member.
             groups.check_wrappable(key)
         except (KeyRecordMalformed, AlgorithmNotApproved) as error:
             return type(error)(f"the key of {client!r} can't be used: {error}")
@@ -650,7 +677,8 @@ class Groups:
         identity, before = self._context.identity, basis.state
         seen = identity.trust.known(name)
         if seen is not None and basis.record is None and self._is_of_former_key(seen):
-            seen = None  # a thief of that key may have signed the highest version
+            # Ignore versions under a former key, because its thief may have signed the highest one.
+            seen = None
         known = max(seen.version if seen else 0, basis.record.version if basis.record else 0)
         held = self._held_keys(basis)
         record = self._next(
@@ -700,7 +728,10 @@ class Groups:
         after: int,
         cut_off_ms: int,
     ) -> GroupRecord:
-        """The record that follows `basis`, whose keys are `former`, and the version `after`."""
+        """Return the record that follows `basis`, with a version above `after`.
+
+        `former` are the keys in `basis`, the current key first.
+        """
         identity, now, before = self._context.identity, now_ms(), basis.record
         known = {} if before is None else {member.client: member for member in before.members}
         certificates = {key.certificate for key in keys.values() if isinstance(key, _MemberKey)}
@@ -710,7 +741,8 @@ class Groups:
             or not former
             or self._is_new_period(before)
             or basis.has_two_keys
-            # Also for a member that the record lists without the secret: another record may not.
+            # A member is leaving. That needs a new key even if this record lists the member without
+            # the secret, because another record may have included it.
             or not basis.holders <= keys.keys()
             or _is_holder_revoked(basis, keys)
             or before.suite is not identity.suite
@@ -749,8 +781,11 @@ class Groups:
         )
 
     def _has_revoked(self, certificates: Collection[int]) -> bool:
-        """Whether one of these serial numbers is on a CRL. The broker can't hide that
-        by what it serves as the members' records."""
+        """Return whether a CRL revokes one of these serial numbers.
+
+        This doesn't depend on the members' key records, so the broker can't hide a revocation by
+        what it serves.
+        """
         lists = self._context.identity.verifier.revocation_lists
         return any(not crl.serials.isdisjoint(certificates) for crl in lists)
 
@@ -804,9 +839,9 @@ def _member(
     key: _MemberKey | _Unusable,
     before: GroupMember | None,
 ) -> GroupMember:
-    """A member, with the `present` secret if the member has a key to wrap it for.
+    """Return a member's entry, with the `present` secret if the member has a usable key.
 
-    `before`: the same member with that secret in the last record.
+    `before` is the member's entry in the last record, if that record has the same secret.
     """
     if isinstance(key, _Unusable):
         if before is not None and before.secret is not None:

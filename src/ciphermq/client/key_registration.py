@@ -31,11 +31,16 @@ from ciphermq.protocol.keyrecord import KeyRecord
 from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord
 
 _REGISTRATIONS: Final = 8
-"""Attempts to register a key record, as many as processes may begin with one identity at once."""
+"""How often registering is retried after a conflict. This allows as many processes to start with
+one identity at the same time.
+"""
 
 _HIGHEST_FOLLOWED: Final = MAX_VERSION // 2
-"""Versions are times, so only a thief signs a higher one. Following it could use up this identity's
-versions, also for the keys that it gets after the theft."""
+"""The highest version at the broker that this client will try to exceed.
+
+Versions are timestamps, so only a thief signs a higher one. Exceeding it could use up this
+identity's versions, even for the keys that it gets after the theft.
+"""
 
 _log = get_logger("client")
 
@@ -65,8 +70,10 @@ class KeyRegistration:
             await self.register_key()
 
     async def register(self, connection: BrokerConnection) -> None:
-        """Make sure that the broker has this client's newest key record, and with it the inbox
-        queue. Done once for each connection: receivers need it."""
+        """Register this client's newest key record, once for each connection.
+
+        Receivers need this, because registering also creates the inbox queue.
+        """
         self.receives = True
         async with self._registering:
             if self._registered is not connection:
@@ -86,7 +93,8 @@ class KeyRegistration:
         if connection is None:
             return await self._register_key_on_any()
         for _ in range(_REGISTRATIONS):
-            # It fails when another process of this identity has just registered a newer one.
+            # The broker refuses if another process of this identity has just registered a newer
+            # record.
             with suppress(PreconditionFailed):
                 return await self._register_key(connection)
         return await self._register_key(connection)
@@ -107,7 +115,9 @@ class KeyRegistration:
         except WaitTimeout:
             if lost is None:
                 raise
-            raise lost from None  # it says that the record may have been registered
+            # Raise the earlier `ConnectionLost`, which says that the record may have been
+            # registered.
+            raise lost from None
         return record
 
     async def _register_key(self, connection: BrokerConnection) -> bytes:
@@ -127,10 +137,10 @@ class KeyRegistration:
     def _newest_record(self, record: bytes, known: bytes, broker_clock: RemoteClock) -> bytes:
         """Return the record that the broker should have.
 
-        That is `record`, unless another machine with a copy of this identity has registered `known`
-        later.
+        That is our `record`, unless another machine with a copy of this identity has since
+        registered `known`, the broker's record.
 
-        Raises `IdentityError` if that is for a key which isn't here.
+        Raises `IdentityError` if `known` is newer, and is for a key that this copy lacks.
         """
         if known == record:
             return record
@@ -139,14 +149,15 @@ class KeyRegistration:
         except StoreError:
             raise
         except KeyRecordExpired:
-            # A copy whose clock was ahead once leaves versions that outlast their records.
+            # A copy whose clock was once ahead may have registered a version that is still higher
+            # than ours, although its record has expired. We must exceed that version.
             signed = keyrecord.parse(known)
             is_own = key_records.is_signed_by(signed, self._identity.certificate)
             is_own = is_own or self._is_of_former_key(signed)
             return self._successor(record, signed.record.version) if is_own else record
         except KeyRecordNotYetValid:
-            # Neither a copy whose clock is behind nor one that lacks a newer key may bring its
-            # former key back.
+            # The broker's record is dated in the future. We exceed its version only if our clock is
+            # right and we have its key. Otherwise this copy would bring a former key back.
             broker_clock.check(now_ms())
             signed = keyrecord.parse(known)
             said = signed.record
@@ -155,7 +166,7 @@ class KeyRegistration:
                 return self._successor(record, said.version)
             return record
         except CipherMQError:
-            return record  # what the broker has is no record of ours
+            return record  # the broker's record is not a valid one of this identity
         if (keys := self._identity.scheduled_keys) is not None:
             return (
                 known if keys.prefers(newest, record) else self._successor(record, newest.version)
@@ -163,7 +174,8 @@ class KeyRegistration:
         if newest.version <= keyrecord.parse(record).record.version:
             return record
         if newest.key_id == self._identity.current_key.key_id:
-            # A record ends with its certificate, and that copy may have a former one.
+            # The key is the same, but the other copy may have an older certificate. Its record then
+            # expires earlier than ours, because a record expires with its certificate.
             own = keyrecord.parse(record).record
             same = newest.certificate_sha256 == own.certificate_sha256
             if same or newest.not_after_ms >= own.not_after_ms:
@@ -171,7 +183,7 @@ class KeyRegistration:
             return self._successor(record, newest.version)
         self._identity.keys.reload()  # another process may have made that key
         if newest.key_id in self._identity.keyring:
-            # It is a former key: the present one was chosen after it.
+            # The broker's record is for a former key, which our current key has replaced.
             return self._successor(record, newest.version)
         raise IdentityError(
             f"another copy of {self._identity.name!r} has made a newer key, which is not in "
@@ -180,9 +192,10 @@ class KeyRegistration:
         )
 
     def _is_of_former_key(self, signed: SignedRecord[KeyRecord]) -> bool:
-        """Whether an expired record is of a key that a dedicated issuer has replaced since.
+        """Return whether an expired record was signed with this client's former certificate key.
 
-        Senders then require a higher version of the present key too.
+        This matters only with a dedicated issuer, where senders require the versions to keep rising
+        when the certificate key changes.
         """
         identity, said = self._identity, signed.record
         if not identity.settings.dedicated_issuer or said.version > _HIGHEST_FOLLOWED:
@@ -195,7 +208,7 @@ class KeyRegistration:
         return is_signed and signer.client_id == identity.name
 
     def _successor(self, record: bytes, version: int) -> bytes:
-        """`record`, or a new one if the broker wouldn't take it after `version`."""
+        """Return `record` if its version exceeds `version`, or else a new record that does."""
         if keyrecord.parse(record).record.version > version:
             return record
         if version > _HIGHEST_FOLLOWED:

@@ -39,7 +39,7 @@ class Trigger(Flag):
 
 
 class Job(NamedTuple):
-    """One duty of a client."""
+    """One maintenance job of a client."""
 
     name: str
     triggers: Trigger
@@ -52,9 +52,9 @@ class Schedule(NamedTuple):
     """All the maintenance of one client."""
 
     jobs: list[Job]
-    """In the order in which they run."""
+    """The jobs, in the order in which they run."""
     longest_interval: Callable[[], float]
-    """Gives the seconds after which the hourly jobs must run, if that is sooner than usual."""
+    """Returns the most seconds allowed between two runs of the hourly jobs."""
     watches: Sequence[Callable[[], Coroutine[Any, Any, None]]] = ()
     """Loops that run until the client closes."""
 
@@ -69,7 +69,7 @@ class Maintenance:
         self._tasks: list[asyncio.Task[None]] = []
         self._process = os.getpid()
         self.schedule = Schedule([], lambda: MAINTENANCE_INTERVAL)
-        """Replace it before `start`."""
+        """The jobs to run. The owner replaces this empty schedule before it calls `start`."""
 
     def start(self) -> None:
         """Begin, once the client is connected."""
@@ -88,12 +88,13 @@ class Maintenance:
 
     async def started(self, limit: float | None = None) -> None:
         """Wait up to `limit` seconds for the jobs of `Trigger.START`."""
-        # Tasks from before a fork wait for a thread of the parent.
+        # A task that was inherited through a fork waits for a thread of the parent process, and
+        # would never finish.
         if self._tasks and self._process == os.getpid():
             await asyncio.wait(self._tasks[:1], timeout=limit)
 
     async def close(self) -> None:
-        """Cancel all jobs, and run those of `Trigger.EARLY_CLOSE` if that is due."""
+        """Cancel all jobs. If the `START` jobs were unfinished, run the `EARLY_CLOSE` jobs."""
         is_early = bool(self._tasks) and self._process == os.getpid() and not self._tasks[0].done()
         for task in self._tasks:
             task.cancel()

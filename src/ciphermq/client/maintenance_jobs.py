@@ -23,7 +23,7 @@ from ciphermq.errors import ClockWrong
 _CHECKS_IN_A_LIFETIME: Final = 12
 
 _user_log = get_logger("client.connection")
-"""Commands print this log."""
+"""The logger whose messages the command line shows to the user."""
 
 
 def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
@@ -65,7 +65,10 @@ def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
 
 
 def _longest_interval(identity: Identity) -> float:
-    """A dedicated issuer's certificates may be replaced several times an hour."""
+    """Return the most seconds allowed between two runs of the hourly jobs.
+
+    A dedicated issuer may replace its certificates several times an hour.
+    """
     if not identity.settings.dedicated_issuer:
         return math.inf
     begin_ms, end_ms = dates.validity_ms(identity.certificate)
@@ -73,9 +76,9 @@ def _longest_interval(identity: Identity) -> float:
 
 
 async def _compare_clocks(context: ClientContext) -> None:
-    """Read the broker's clock again, by a new connection, if this machine's has jumped away.
+    """Reconnect to read the broker's clock again, if this machine's clock has jumped.
 
-    Both may have been wrong alike at the last HELLO, and been corrected since.
+    Both clocks may have been equally wrong at the last HELLO, and been corrected since.
     """
     connection = await context.connected()
     if connection.replacing:
@@ -86,7 +89,7 @@ async def _compare_clocks(context: ClientContext) -> None:
             return
     connection.replacing = True
     context.connection.replace(connection)
-    # The following jobs need the new reading.
+    # Wait for the new connection, because the following jobs need its clock reading.
     with suppress(TimeoutError):
         async with asyncio.timeout(context.timeouts.request):
             while context.connection.current is connection:  # noqa: ASYNC110 - rare, and brief
@@ -100,13 +103,13 @@ async def _exchange_crls(context: ClientContext) -> None:
 
 
 async def _renew(context: ClientContext) -> None:
-    """Ask for the next certificate if that is due, and sign the key record with a new one."""
+    """Renew the certificate if that is due, and then sign a new key record with it."""
     if context.identity.verifier.renews and await context.renewal.renew(await context.connected()):
         await context.registration.renew()
 
 
 async def _warn_if_late(identity: Identity) -> None:
-    """Warn of what still expires soon, now that the broker has been asked for the next."""
+    """Warn of certificates and CRLs that still expire soon after the attempt to renew them."""
     if identity.verifier.renews:
         own = await in_thread(identity.directory.certificate_warnings, now_ms())
         crls = [crl.warning(now_ms()) for crl in identity.verifier.revocation_lists]
@@ -119,16 +122,17 @@ async def _record_audit_head(context: ClientContext) -> None:
 
 
 async def _renew_due_groups(context: ClientContext, groups: Groups) -> None:
-    """A broker that has lost its records also gets those that are not due."""
+    """Renew the groups that are due, or check all groups if the broker has lost its records."""
     connection = await context.connected()
     await groups.keep(starting=not connection.hello.awaits_records)
 
 
 async def _present_renewed(context: ClientContext) -> None:
-    """Replace a connection with a former certificate, of which the broker would warn.
+    """Reconnect after a renewal, so that the broker doesn't warn about the former certificate.
 
-    A key record tells it too, and a receiver's new connection could cause redeliveries. With a
-    dedicated issuer that can't be avoided: the broker ends a connection with its certificate.
+    A receiver normally doesn't reconnect, because that could cause redeliveries, and its key record
+    shows the broker the new certificate. With a dedicated issuer every client must reconnect,
+    because the broker closes a connection when its certificate expires.
     """
     identity, connection = context.identity, await context.connected()
     told = context.registration.receives and not identity.settings.signs_on_token
@@ -147,14 +151,15 @@ async def _leave_expired_broker(context: ClientContext) -> None:
         return
     connection.replacing = True
     context.connection.replace(connection)
-    # The thief would let no replacement succeed.
+    # A thief would never let the replacement succeed, so we also close the old connection after a
+    # timeout.
     asyncio.get_running_loop().call_later(
         context.timeouts.close, connection.close, "the broker's certificate has expired"
     )
 
 
 async def _publish_files(context: ClientContext) -> None:
-    """Give the broker the CRL and the key record of a mount that was swapped."""
+    """Send the broker the CRL and the key record after the mount's files were replaced."""
     context.maintenance.note_change()
     await context.crls.hand_over(await context.connected())
     await context.registration.renew()

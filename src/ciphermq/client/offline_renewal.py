@@ -1,4 +1,4 @@
-"""Fetches a waiting certificate or CRL for an identity that must sign before it has connected.
+"""Fetches a renewed certificate or CRL for an identity that must sign before it has connected.
 
 A job that fills an encrypted Outbox and then relays it would otherwise fail at each run, before it
 reaches the connection that repairs its files.
@@ -18,7 +18,7 @@ from ciphermq.errors import CertificateError, CipherMQError, ClockWrong
 from ciphermq.transport.options import LinkOptions
 
 _TIMEOUT: Final = 5.0
-"""Seconds for one attempt. The caller may be in a database transaction."""
+"""The timeout of one attempt, in seconds. It is short: the caller may be in a transaction."""
 _PAUSE: Final = 60.0
 """Seconds between two attempts, so that an unreachable broker doesn't slow every call down."""
 
@@ -26,7 +26,7 @@ _next_attempt: WeakKeyDictionary[Identity, float] = WeakKeyDictionary()
 
 
 def check_or_renew(identity: Identity) -> None:
-    """Raise as `Identity.check` does, unless the broker has what makes the identity valid again."""
+    """Check the identity as `Identity.check` does, and on failure try to renew it at the broker."""
     try:
         identity.check(clock.now_ms())
     except (CertificateError, ClockWrong) as error:
@@ -37,7 +37,7 @@ def check_or_renew(identity: Identity) -> None:
             raise
         _next_attempt[identity] = now + _PAUSE
         try:
-            # The caller's thread may be running an event loop.
+            # Use another thread, because the caller's thread may already be running an event loop.
             with threads.standard_pool(1, "ciphermq renewal") as pool:
                 pool.submit(_fetch, identity).result()
         except (CipherMQError, OSError) as failure:

@@ -17,16 +17,16 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.topology import QUEUE_PROPERTIES, QueueSpec
 
 Rows = Callable[[str, str], AsyncIterator[dict[str, Any]]]
-"""`Client.rows`."""
+"""The type of `Client.rows`."""
 
 
 def in_milliseconds(properties: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the properties with a number of milliseconds for each `timedelta` that is a time."""
+    """Return the properties in the broker's form, with each `timedelta` in milliseconds."""
     return {name: _for_the_broker(name, value) for name, value in properties.items()}
 
 
 def _for_the_broker(name: str, value: object) -> object:
-    """A value that fits a frame. The broker knows its properties, and checks the rest."""
+    """Convert a value so that it fits into a frame. The broker checks its name and its range."""
     if isinstance(value, timedelta) and name.endswith("_ms"):
         return -(-value // timedelta(milliseconds=1))  # rounded up: 0 would mean "no limit"
     if isinstance(value, float):

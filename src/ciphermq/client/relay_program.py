@@ -1,7 +1,7 @@
 """A relay as a whole program, for ``ciphermq outbox relay`` and ``manage.py ciphermq_relay``.
 
-It adds to `Relay.run` the time before the broker first answers, in which health checks and signals
-must work too.
+Unlike `Relay.run`, this also covers the time before the broker first answers. Health checks and
+signals must work during that time too.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def run_relay(
 
 
 async def _wait_for_broker(url: str | None, identity: Identity | None, limit: float) -> Client:
-    """Unlike `connect`, this also waits for a broker that is silent in the handshake."""
+    """Connect, and retry forever, even if the broker is silent in the TLS handshake."""
     backoff = Backoff()
     logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)
     while True:

@@ -1,7 +1,7 @@
 """One run of ``ciphermq ca renew``: publishes a CRL, collects requests, publishes certificates.
 
-The CA's machine connects to the broker, never the reverse. It has a key and a certificate for this
-run alone, so it needs no identity that could expire or be stolen.
+The CA's machine connects to the broker, never the reverse. It makes a key and a certificate just
+for this run, so it needs no identity that could expire or be stolen.
 """
 
 from __future__ import annotations
@@ -57,8 +57,11 @@ MAX_RENEWAL_REQUESTS: Final = 20_000  # limit
 _MAX_PAGES: Final = 1_000
 _MAX_ANSWERS: Final = 100 * _MAX_PAGES
 _MAX_SURPLUS: Final = 20
-"""An honest broker passes on no forged request, and one for each holder. After so many others the
-server is left: with its own key it could sign enough to fill the log."""
+"""How many forged or duplicate requests make us stop serving a server.
+
+An honest broker passes on no forged request, and only one for each holder. A hostile broker could
+sign enough requests with its own key to fill the CA's log.
+"""
 
 _log = get_logger("client")
 
@@ -69,13 +72,15 @@ class RenewalRun:
 
     crl: RevocationList
     outcomes: dict[bytes, RenewalOutcome] = field(default_factory=dict)
-    """By request."""
+    """The outcome of each request, keyed by the request's bytes."""
     failures: dict[str, str] = field(default_factory=dict)
-    """By URL, why a server could not be served completely."""
+    """For each server that could not be served completely, its URL and the reason."""
     revoked: list[x509.Certificate] = field(default_factory=list)
-    """The certificates of revoked keys that servers have shown, and that were not revoked yet."""
+    """The certificates that this run has revoked: servers showed them, and their keys were already
+    revoked.
+    """
     unknown: list[x509.Certificate] = field(default_factory=list)
-    """Other certificates that the CA has forgotten, and that its operator must renew."""
+    """Other certificates that the CA has no record of, and that its operator must renew by hand."""
     published: bool = False
     """Whether a server has taken the CRL."""
     refused: bool = False
@@ -97,11 +102,12 @@ async def run_once(
 ) -> RenewalRun:
     """Issue a CRL, and serve each server of `url`. One that fails doesn't keep the others waiting.
 
-    `recover`: also renew what has expired within the grace period, now or when it asks. Raises only
-    for faults of the CA's own files.
+    With `recover`, also renew certificates that have expired within the grace period, whether their
+    requests come in this run or later. Raises only if the CA's own files are faulty.
     """
     servers = split_url(url)
-    # A recovery with a date in the future would revive every key that expires until then.
+    # A recovery date in the future would revive every key that expires before then, so we reset
+    # such a date to now.
     if recover or authority.enrolment.recovered_ms > now_ms():
         authority.enrol(lambda old: msgspec.structs.replace(old, recovered_ms=now_ms()))
     run = RenewalRun(authority.issue_crl(now_ms=now_ms()))
@@ -128,7 +134,8 @@ async def run_once(
 def _context(authority: Authority) -> ssl.SSLContext:
     key, password = keyfile.new_key(ec.SECP256R1()), keyfile.new_password()
     certificate = authority.agent_certificate(key.public_key(), now_ms())
-    # OpenSSL reads only files. The key's password is never written.
+    # OpenSSL loads keys only from files. So the key is written encrypted, and its password stays in
+    # memory.
     with tempfile.TemporaryDirectory() as directory:
         paths = Path(directory, "cert.pem"), Path(directory, "key.pem")
         paths[0].write_bytes(certificate.public_bytes(Encoding.PEM))
@@ -140,12 +147,14 @@ def _context(authority: Authority) -> ssl.SSLContext:
             revocations=None,
             passphrase=password.decode(),
         )
-    ignore_dates(context)  # an expired broker needs this run most, and none is believed anyway
+    # A broker whose certificate has expired needs this run most, and we trust no broker anyway.
+    ignore_dates(context)
     return context
 
 
 async def _serve(authority: Authority, connection: ShortConnection, run: RenewalRun) -> None:
-    # The CRL first: it may have expired, revoke an asker, or switch renewals on.
+    # Send the CRL first. The server's CRL may have expired, and the new one may revoke a requester
+    # or switch renewals on.
     takes_crl = run.crl.issuer_id in connection.hello.takes_crls
     if takes_crl:
         await _catch_up(authority, connection, run)
@@ -166,7 +175,8 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
     await _check_shown(authority, connection, run, _certificates(listed, answers))
     requests = [each for each in listed if not _is_foreign(each, authority)]
     for count, request in enumerate(requests, 1):
-        if request not in run.outcomes:  # servers share their catalog
+        if request not in run.outcomes:
+            # Servers share a catalog, so an earlier server may have listed the same request.
             run.outcomes[request] = _decide(authority, request)
         outcome = run.outcomes[request]
         if outcome.holder:
@@ -177,8 +187,11 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
 
 
 async def _catch_up(authority: Authority, connection: ShortConnection, run: RenewalRun) -> None:
-    """Take over the revocations that a CA from a backup has forgotten. Each run raises its CRL's
-    number, so the timer would otherwise undo them everywhere within hours."""
+    """Adopt the revocations in the broker's CRLs that a CA restored from a backup has lost.
+
+    Each run raises the CRL's number, so regular runs would otherwise undo those revocations
+    everywhere within hours.
+    """
     for der in await broker_crls.fetch_all(connection.request):
         _take_over(authority, der, run)
 
@@ -187,7 +200,7 @@ def _take_over(authority: Authority, der: bytes, run: RenewalRun) -> None:
     try:
         found = RevocationList(der, [authority.certificate])
     except RevocationListStale:
-        return  # of another CA that the broker trusts
+        return  # this CRL is from another CA that the broker trusts
     missing = found.serials - run.crl.serials
     if missing or (found.number >= run.crl.number and der != run.crl.der):
         run.crl = authority.catch_up(found, now_ms())
@@ -204,7 +217,10 @@ async def _check_shown(
     run: RenewalRun,
     shown: list[x509.Certificate],
 ) -> None:
-    """Look for renewals that a CA from a backup has forgotten: ``ca revoke`` has missed them."""
+    """Look for certificates that a CA restored from a backup has no record of.
+
+    ``ca revoke`` has missed those certificates, so we revoke the ones whose keys are revoked.
+    """
     if revoked := forgotten.revoke_for_revoked_keys(authority, shown, now_ms()):
         run.revoked += revoked
         run.crl = authority.revocation_list()
@@ -234,7 +250,8 @@ def _is_foreign(data: bytes, authority: Authority) -> bool:
 
 def _decide(authority: Authority, request: bytes) -> RenewalOutcome:
     outcome = renewing.decide(authority, request, now_ms())
-    # Those that aren't enrolled ask for months, and `decide` has logged a renewal.
+    # Two results are not logged here: `decide` has already logged a renewal, and a client that
+    # isn't enrolled repeats its request for months.
     if outcome.result not in {RenewalResult.RENEWED, RenewalResult.NOT_ENROLLED}:
         renewing.log(authority, outcome, request, now_ms())
     return outcome
@@ -250,7 +267,7 @@ async def _publish(connection: ShortConnection, outcome: RenewalOutcome) -> None
 
 
 def _age(data: bytes) -> tuple[int, str]:
-    """The oldest request is served first."""
+    """Return a sort key that puts the oldest request first."""
     try:
         request = RenewalRequest.parse(data)
     except CertificateError:

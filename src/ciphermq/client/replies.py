@@ -5,17 +5,19 @@ Both are ordinary messages with a header inside the seal::
     ciphermq-request: TOKEN.NUMBER    the sender waits for a reply in the queue CLIENT/replies-TOKEN
     ciphermq-reply: TOKEN.NUMBER      it is this one
 
-CLIENT is the request's verified sender and not part of the header: otherwise a client could make
-others write into a queue that it may not write to. Each client object has its own TOKEN, so that
-processes of one client don't take each other's replies. A reply counts only if the client that was
-asked has signed it, or a member of the group that was asked. Anything else, such as a second reply,
-is acked and dropped.
+CLIENT is the request's verified sender, and is not part of the header. Otherwise a client could
+make others write into a queue that it may not write to. Each client object has its own TOKEN, so
+that the processes of one identity don't take each other's replies. A reply is accepted only if it
+is signed by the client that was asked, or by a member of the group that was asked. Anything else,
+such as a second reply, is acked and dropped.
 
-A NUMBER that begins with 0 is that of a request that the broker doesn't store, and asks for a reply
-of the same kind. Responders that don't know this copy it like any other, and their reply is stored.
+A NUMBER that begins with 0 marks a transient request, which the broker doesn't store, and asks for
+a transient reply. A responder that doesn't know this convention copies the number like any other,
+and its reply is stored.
 
-The broker deletes a reply queue without a consumer after a while; the client then declares it
-again. A cluster may give the client a queue that an earlier connection has returned.
+After a while, the broker deletes a reply queue that has no consumer. The client then declares it
+again. A cluster may give the client an unused reply queue that an earlier connection has handed
+back.
 """
 
 from __future__ import annotations
@@ -62,14 +64,17 @@ MAX_TRANSIENT_PAYLOAD: Final = 512 * limits.KIB  # limit
 
 _NUMBER: Final = re.compile(r"([0-9a-f]{24})\.([0-9]{1,20})")
 _LONGEST_TIMEOUT: Final = 1000 * 365 * limits.DAY
-"""The timeout becomes the request's expiry, which must be a date."""
+"""The upper bound for a timeout. The timeout sets the request's expiry, which must be a
+valid date.
+"""
 
 _POLL: Final = 0.005
-"""Seconds between looks at the receiver of replies, in the rare cases that wait for it."""
+"""Seconds between polls of the reply receiver's state, in the rare cases that wait for it."""
 
 _SENDERS_KEPT: Final = 0.25
-"""Seconds for which a sender is kept for the next request or reply, which saves making one for
-each. It keeps its client from being collected, so that must be brief."""
+"""For how many seconds a sender is kept for reuse by the next request or reply. The time is short
+because a sender keeps its client from being garbage-collected.
+"""
 
 _log = get_logger("client")
 
@@ -78,7 +83,8 @@ def new_reply_id(size: int) -> bytes:
     """The batch id for a reply of `size` bytes that is sent later."""
     if size <= MAX_TRANSIENT_PAYLOAD:
         return ids.new_batch_id(now_ms())
-    # It may need chunks. A manifest's id does no harm to a batch that has none.
+    # The reply may need chunks, so it gets a manifest's id. Such an id is harmless if the reply
+    # fits into one batch.
     return naming.batch_id(naming.new_id(), 0, now_ms())
 
 
@@ -90,7 +96,7 @@ class _Request(NamedTuple):
 
 
 class Requests:
-    """One client's requests with their reply queue, and its replies to others."""
+    """Sends one client's requests and reads their replies, and sends its replies to others."""
 
     def __init__(
         self,
@@ -99,7 +105,7 @@ class Requests:
         receiver: Callable[[str], Receiver],
         speaks_for: Callable[[str, str], Awaitable[bool]],
     ) -> None:
-        """`sender` and `receiver` are those of `Client`, `speaks_for` is that of its `KeyCache`."""
+        """`sender` and `receiver` are `Client` methods, and `speaks_for` is a `KeyCache` method."""
         self._context = context
         self._sender = sender
         self._receiver = receiver
@@ -110,7 +116,7 @@ class Requests:
         """
         self._kept: list[Sender] = []
         self._token = secrets.token_hex(12)
-        """Unpredictable: whoever knows it can send to the reply queue."""
+        """The random part of the reply queue's name. Whoever knows it can send to that queue."""
         self.queue = ids.reply_queue(context.name, self._token)
         self._numbers = itertools.count(1)
         self._open: dict[str, _Request] = {}
@@ -130,7 +136,7 @@ class Requests:
         content_type: str | None,
         durable: bool = True,
     ) -> Message:
-        """See `Client.request`; `limit`: the seconds to wait."""
+        """See `Client.request`. `limit` is the timeout in seconds."""
         ids.check_receiver(to)
         if not 0 < limit < _LONGEST_TIMEOUT:
             raise UsageError(
@@ -147,19 +153,21 @@ class Requests:
                 on = None if durable else await self._transient_connection(payload)
                 number = f"{self._token}.{'0' if on else ''}{next(self._numbers)}"
                 self._open[number] = request
-                # `limit` ends before the sender's timeout.
+                # The sender gets a long timeout, so that `limit` is the one that applies.
                 sender = self._sender_to(to, timeout=limits.DAY, transient=on is not None)
                 with self._transient.watching(on) if on else nullcontext() as watched:
                     sent = await sender.post(
                         payload,
                         headers={**as_headers(headers), REQUEST_HEADER: number},
                         content_type=content_type,
-                        # Inexact clocks must not make it expire too early.
+                        # Allow for clock skew, so that the request doesn't expire too early.
                         ttl=limit + limits.CLOCK_SKEW,
                     )
                     if watched is not None:
                         return await self._transient_reply(request, watched, sent)
-                    await asyncio.shield(sent)  # shielded: when cancelled, it would lose the reason
+                    # The shield keeps `sent` intact at a timeout, so that the error can say how far
+                    # the request got.
+                    await asyncio.shield(sent)
                     return await request.reply
         except TimeoutError:
             if watched is not None and watched.failure.done():
@@ -175,7 +183,8 @@ class Requests:
             self._open.pop(number, None)
             for future in (sent, request.reply):
                 if not future.cancel() and not future.cancelled():
-                    future.exception()  # retrieved, or asyncio logs one that came late
+                    # Retrieve a late exception, or asyncio logs it.
+                    future.exception()
 
     async def _transient_connection(self, payload: bytes) -> BrokerConnection | None:
         """The connection on which a request can skip the disk; None if it must be stored."""
@@ -200,7 +209,8 @@ class Requests:
         sent.add_done_callback(answered)
         outcomes: list[asyncio.Future[Any]] = [request.reply, watched.failure]
         await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
-        # A responder may reply and then nack, or end. That reply is here already, but not opened.
+        # A responder may reply, and then nack or disconnect. Its reply has then arrived, but may
+        # not be opened yet. So we report the failure only once the reply receiver is idle.
         while not request.reply.done():
             replies = self._replies
             if not watched.connection.alive or replies is None or replies.source.idle:
@@ -219,7 +229,7 @@ class Requests:
     ) -> str | None:
         """Send `client` the reply to its request of that `number`; see `Message.reply`.
 
-        `batch_id`: from `new_reply_id`. Such a reply shares its batch with no other.
+        `batch_id`, if given, comes from `new_reply_id`. The reply then gets a batch of its own.
         """
         found = _NUMBER.fullmatch(number)
         if found is None:
@@ -238,7 +248,8 @@ class Requests:
             # If the queue is gone, it doesn't matter that an earlier attempt may have reached it.
             if isinstance(error, Unroutable) or isinstance(error.__cause__, Unroutable):
                 _log.info("the client that asked has gone, and gets no reply", client=client)
-            elif transient:  # the broker tells the client that asked, unless it got the reply
+            elif transient:
+                # If the reply is lost, the broker tells the requester.
                 _log.info("a reply may have been lost with the connection", client=client)
             else:
                 raise
@@ -280,7 +291,8 @@ class Requests:
                 self._taking = taking = asyncio.get_running_loop().create_task(
                     self._take(), name="ciphermq replies"
                 )
-                # Until it has a consumer, any server may delete a queue that was long unused.
+                # Wait until a reused queue has its consumer. Before that, any server may delete the
+                # queue because it was unused for long.
                 while unused is not None and not (taking.done() or self._consuming):  # noqa: ASYNC110
                     await asyncio.sleep(_POLL)
 
@@ -292,8 +304,8 @@ class Requests:
         if ids.reply_queue_owner(queue) != self._context.name:
             raise RemoteProtocolError(f"the broker offers {queue[:80]!r} as the queue for replies")
         self.queue, self._token = queue, queue.rpartition("-")[2]
-        # The broker has chosen the token, and has seen replies to earlier requests with it. None
-        # of them may fit a request of this client.
+        # The broker chose this token, and may have kept replies to earlier requests with it. We
+        # start at a random number, so that none of those can be replayed as a reply to us.
         self._numbers = itertools.count(10**18 + secrets.randbits(62))
 
     async def _declare(self, *, reuse: bool = False) -> str | None:
@@ -324,8 +336,11 @@ class Requests:
                     await self._take_one(message)
 
     def _is_unwanted(self, arrival: UnsealedBatch) -> bool:
-        """Whether a large payload can't be a reply. Every client that was asked knows this queue,
-        and must not be able to fill this machine's disk through it."""
+        """Return whether a large payload should be skipped because it can't be a valid reply.
+
+        Every client that we have asked knows this queue's name, and must not be able to fill this
+        machine's disk through it.
+        """
         properties = arrival.messages.properties(0)
         request = self._open.get(properties.headers.get(REPLY_HEADER, ""))
         if request is None or ("/" not in request.to and request.to != arrival.origin.sender):
@@ -333,7 +348,8 @@ class Requests:
         try:
             manifest = manifest_in(properties)
         except BodyRefused:
-            return False  # fetching refuses it
+            # The malformed manifest is refused when its payload is fetched.
+            return False
         return manifest is not None and manifest.size > limits.PAYLOAD_IN_MEMORY
 
     async def _take_one(self, message: Message) -> None:
@@ -347,7 +363,8 @@ class Requests:
                 asked=request.to,
                 sender=message.sender,
             )
-        elif PAYLOAD_HEADER in message.headers:  # it was not fetched
+        elif PAYLOAD_HEADER in message.headers:
+            # The manifest header is still there, so the payload was skipped.
             reason = f"the reply of {request.to!r} has more than {limits.PAYLOAD_IN_MEMORY} bytes"
             request.reply.set_exception(BatchTooLarge(f"{reason}: have it sent as a message"))
         else:
@@ -366,15 +383,17 @@ class Requests:
                 request.reply.set_exception(error)
 
     async def close(self, limit: float) -> None:
-        """Stop waiting for replies, and delete or return their queue if that takes at most `limit`
-        seconds.
+        """Stop waiting for replies, and delete the reply queue or hand it back for reuse.
+
+        Waits at most `limit` seconds for the broker.
         """
         if self._taking is None:
             return
         self._taking.cancel()
         await asyncio.gather(self._taking, return_exceptions=True)
         self._fail(ConnectionLost("the client was closed before the reply came"))
-        # After a lost connection, another server may still deliver to a consumer of that one.
+        # Don't offer the queue for reuse after a lost connection, because another server may still
+        # deliver to that connection's consumer.
         reuse = self._context.connection.connections_made == 1
         with suppress(CipherMQError, TimeoutError):
             async with asyncio.timeout(limit):

@@ -1,6 +1,7 @@
 """A client's part in self-renewal: asks for its next certificate, and installs the answer.
 
-The broker carries both, and is not trusted: `renewal_request.check_answer` verifies the answer.
+The request and the answer pass through the broker, which is not trusted.
+`renewal_request.check_answer` verifies the answer.
 """
 
 from __future__ import annotations
@@ -33,15 +34,16 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.transport.options import LinkOptions
 
 _REUSE_MS: Final = 1_800_000
-"""How long a request is sent again before a new one is signed. An expired client tries every few
-seconds, and its key may be on a token."""
+"""For how long a signed request is reused. A client whose certificate has expired asks every few
+seconds, and signing may need a hardware token.
+"""
 _MAX_QUOTED: Final = 500
 
 _log = get_logger("client")
 
 
 class SelfRenewal:
-    """Renews the certificates of one identity, whose CA says in its CRL that it does so."""
+    """Renews the certificates of one identity whose CA announces self-renewal in its CRL."""
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
@@ -61,12 +63,13 @@ class SelfRenewal:
     async def renew(self, connection: BrokerConnection | ShortConnection) -> bool:
         """Ask for the next certificate if that is due; return whether it is in use now.
 
-        Raises only `ConnectionLost` and `WaitTimeout`. Other failures are logged, since the present
-        certificate still serves.
+        Raises only `ConnectionLost` and `WaitTimeout`. Other failures are logged, because the
+        current certificate can still be used.
         """
         renewed, fault = False, ""
         try:
-            # The answer may have waited for so long that it is due itself.
+            # Try twice: the first answer may have waited at the broker for so long that its
+            # certificate is already due for renewal.
             for _ in range(2):
                 if not await self._exchange(connection):
                     break
@@ -118,9 +121,9 @@ class SelfRenewal:
     async def recover(self, url: str, options: LinkOptions, limit: float) -> None:
         """Get the newest CRL and certificate, when this client's certificate has expired.
 
-        The connection for this ignores all dates, since the broker's may have passed too. Nothing
-        is believed there but what a CA has signed. Raises the errors of connecting,
-        and `CertificateError` if the broker refuses.
+        This connection ignores certificate dates, because the broker's certificate may have expired
+        too. Only what a CA has signed is accepted on it. Raises the errors of connecting, and
+        `CertificateError` if the broker refuses.
         """
         try:
             await self._recover(url, options, limit)

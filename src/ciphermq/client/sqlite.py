@@ -19,11 +19,14 @@ from ciphermq.client import sqlite_wal
 from ciphermq.errors import CipherMQError, UsageError
 
 _PAGE_SIZE: Final = 32 * limits.KIB
-"""The page size of a new file. Payloads of half a megabyte cost half as much as with SQLite's 4
-KiB, and small rows cost the same."""
+"""The page size of a new file. Storing a payload of half a megabyte costs half as much as with
+SQLite's default of 4 KiB, and small rows cost the same.
+"""
 
 _POSTGRES: Final = re.compile(r"\s*postgres(?:ql)?(?:\+\w+)?:/|(?:.*\s)?(?:dbname|password)\s*=")
-"""An address of PostgreSQL. `Path` leaves only one of a URL's two slashes."""
+"""Matches a PostgreSQL URL or connection string. It expects only one slash after the scheme,
+because `Path` collapses the two.
+"""
 
 _VERSION_TABLE: Final = "CREATE TABLE IF NOT EXISTS {} (version INTEGER NOT NULL)"
 
@@ -31,11 +34,11 @@ Values = Sequence[Any] | Mapping[str, Any]
 """The values of a statement's parameters, by position or by name."""
 
 Failure = Callable[[str], CipherMQError]
-"""Makes the store's error from a sentence."""
+"""Creates the store's own error type from a message."""
 
 
 class SqliteStore:
-    """One connection, used by one thread. Every write is in a transaction begun here."""
+    """One SQLite connection, for one thread at a time. This class manages its transactions."""
 
     def __init__(
         self,
@@ -50,13 +53,20 @@ class SqliteStore:
         joins: bool = False,
         movable: bool = False,
     ) -> None:
-        """`name` is the prefix of the tables. `schema` has one script for each version, oldest
-        first; a database gets the scripts that it lacks. `guest`: one more connection to a database
-        of another, perhaps the application, so its mode stays as it is; the caller ensures that
-        only one thread uses it at a time. `claim` is called with the file before any table is
-        changed, and may refuse. `joins`: the store lasts only for the connection's open
-        transaction, so its tables may be made there. `movable`: one thread after another may
-        use it."""
+        """Open the database, and create or upgrade the tables, whose names include `name`.
+
+        `schema` has one script for each version, oldest first. The scripts that the database lacks
+        are run.
+
+        Set `guest` for an extra connection to a database that someone else owns, such as the
+        application. Its journal mode is then left alone, and the caller ensures that only one
+        thread uses the connection at a time. Set `movable` to let threads take turns with the
+        connection.
+
+        `claim` is called with the file's path before any table is changed, and may raise. Set
+        `joins` if the store lasts only for the connection's open transaction, so that its tables
+        may be created in that transaction.
+        """
         _check_place(where, name)
         self._name = name
         self._failure = failure
@@ -86,7 +96,8 @@ class SqliteStore:
     def connection(self) -> sqlite3.Connection:
         """The database; raises `UsageError` in a process that did not open it."""
         if os.getpid() != self._process:
-            # SQLite's locks belong to a process: two on one connection would damage the file.
+            # SQLite's locks belong to a process, so two processes that share one connection would
+            # damage the file.
             raise UsageError(
                 f"the {self._name} in {self.place} was opened before a fork, by process "
                 f"{self._process}, and this is {os.getpid()}: open it in each process, after the "
@@ -98,7 +109,7 @@ class SqliteStore:
     def transaction(self) -> Iterator[sqlite3.Connection]:
         """Commit all writes of the block together, or none when it raises.
 
-        Takes SQLite's single write lock first, so what is read inside stays true to the end.
+        SQLite's single write lock is taken first, so nobody can change what the block has read.
         """
         connection = self.connection
         if _autocommit(connection) is False:
@@ -127,7 +138,8 @@ class SqliteStore:
     def _begin(self) -> None:
         connection = self.connection
         if self._lacks_wal:
-            # The deletion of a rollback journal is the commit, and only this level syncs it.
+            # Without WAL, a commit is the deletion of the rollback journal, and only EXTRA syncs
+            # that deletion.
             connection.execute("PRAGMA synchronous = EXTRA")
         if self._lacks_wal and self._is_guest:
             # Without WAL, a commit waits for the application's readers. While SQLite itself waits,
@@ -137,7 +149,7 @@ class SqliteStore:
             _begin(connection)
 
     def _check_whole(self) -> None:
-        """Check that this is still the transaction that was begun: its savepoint exists."""
+        """Raise `UsageError` if the block has ended our transaction, which drops our savepoint."""
         try:
             self.connection.execute("RELEASE ciphermq")
         except sqlite3.Error:
@@ -148,10 +160,11 @@ class SqliteStore:
 
     @contextmanager
     def joined(self) -> Iterator[sqlite3.Connection]:
-        """Write in the open transaction, if there is one, else in one of its own.
+        """Write in the connection's open transaction, or in a new one if none is open.
 
-        On the application's connection the latter is refused where ``with connection:`` begins no
-        transaction: earlier writes in such a block are already committed.
+        If the application's connection is in autocommit mode, a new transaction is refused.
+        ``with connection:`` begins no transaction in that mode, so the application's earlier writes
+        in such a block are already committed.
         """
         if self._busy():
             self._take_write_lock()
@@ -168,8 +181,11 @@ class SqliteStore:
                 yield connection
 
     def _take_write_lock(self) -> None:
-        """Wait for the lock in the application's transaction. After a plain ``BEGIN``, SQLite waits
-        only if the first statement writes: after one of our queries, it would fail at once."""
+        """Take the write lock in the application's transaction, with a write that changes nothing.
+
+        After a plain ``BEGIN``, SQLite waits for the lock only if the first statement writes. If we
+        ran a query first, a later write would fail at once when the lock is taken.
+        """
         table = f"ciphermq_{self._name}_schema"
         with self._explained(f"the {self._name} can't be written"):
             try:
@@ -184,7 +200,8 @@ class SqliteStore:
 
     def ask(self, query: str, values: Values = ()) -> list[tuple[Any, ...]]:
         """All rows that `query` finds."""
-        try:  # `_explained` would cost as much as a small query
+        try:
+            # We avoid `_explained` here, because it would cost as much as a small query.
             return self.connection.execute(query, values).fetchall()
         except (sqlite3.Error, OSError) as error:
             raise self._failed(f"the {self._name} can't be read", error) from error
@@ -207,7 +224,7 @@ class SqliteStore:
             sqlite_wal.use_wal(Path(self.place), self.connection)
 
     def wipe_log(self) -> bool:
-        """Empty SQLite's log, where deleted rows may remain; False while others read from it."""
+        """Empty SQLite's log, which may still hold deleted rows. Return False if it is in use."""
         with self._explained(f"the {self._name} can't be written"), _not_waiting(self.connection):
             ((busy, _, _),) = self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         return not busy
@@ -234,7 +251,8 @@ class SqliteStore:
         if self._has_table(table) and self._version(table) == len(schema):
             return
         with self.joined() if joins else self.transaction():
-            # Another process may have done it while this one waited for the lock.
+            # Read the version again, because another process may have migrated the tables while we
+            # waited for the lock.
             self.run(_VERSION_TABLE.format(table))
             version = self._version(table)
             if version > len(schema):
@@ -262,7 +280,7 @@ class SqliteStore:
 
 @contextmanager
 def _not_waiting(connection: sqlite3.Connection) -> Iterator[float]:
-    """Have SQLite wait for no lock in the block. Yields the seconds that it would wait."""
+    """Turn SQLite's busy timeout off in the block, and yield its previous value in seconds."""
     ((milliseconds,),) = connection.execute("PRAGMA busy_timeout").fetchall()
     connection.execute("PRAGMA busy_timeout = 0")
     try:
@@ -274,7 +292,7 @@ def _not_waiting(connection: sqlite3.Connection) -> Iterator[float]:
 def _begin(connection: sqlite3.Connection) -> None:
     """Begin a transaction with the write lock."""
     if greenlets.are_threads():
-        # SQLite's own wait would stop all greenlets, also the one that holds the lock.
+        # SQLite's own wait would block all greenlets, including the one that holds the lock.
         _keep_trying(connection, "BEGIN IMMEDIATE")
     else:
         connection.execute("BEGIN IMMEDIATE")
@@ -308,8 +326,11 @@ def write_would_begin(connection: sqlite3.Connection) -> bool:
 
 
 def _check_place(where: object, name: str) -> None:
-    """Refuse what was meant for PostgreSQL, without quoting it: its password would get into an
-    error, or into the name of a new file."""
+    """Raise `UsageError` if `where` is no SQLite file or connection, such as a PostgreSQL URL.
+
+    The error doesn't quote `where`. A password in it must get neither into an error nor into the
+    name of a new file.
+    """
     if isinstance(where, sqlite3.Connection):
         return
     if not isinstance(where, str | os.PathLike):
@@ -326,26 +347,27 @@ def _check_place(where: object, name: str) -> None:
 
 
 def _autocommit(connection: sqlite3.Connection) -> bool | None:
-    """Python 3.12's attribute; None where `isolation_level` decides."""
+    """Return the `autocommit` attribute of Python 3.12, or None if `isolation_level` decides."""
     mode = getattr(connection, "autocommit", None)
     return mode if isinstance(mode, bool) else None
 
 
 def _begins_nothing(connection: sqlite3.Connection) -> bool:
-    """Whether only ``BEGIN`` starts a transaction, and never a write."""
+    """Return whether the connection autocommits, so that only ``BEGIN`` starts a transaction."""
     mode = _autocommit(connection)
     return connection.isolation_level is None if mode is None else mode
 
 
 class _Connection(sqlite3.Connection):
-    """Can have attributes, unlike its base class."""
+    """A connection on which attributes can be set, which `sqlite3.Connection` doesn't allow."""
 
 
 def _connect(path: Path, timeout: float, *, movable: bool) -> sqlite3.Connection:
-    # Created here because SQLite would apply the umask only: a process that opened the file before
-    # its mode was changed could read it forever.
-    # A usable file is left alone. Closing it would drop the locks of this process's other
-    # connections, and another process would then delete the log that they still write to.
+    # We create the file ourselves, with a private mode. SQLite would apply only the umask, and a
+    # process that opened the file before we changed its mode could read it forever.
+    #
+    # We don't open a file that is already usable. Closing it would drop the locks of this process's
+    # other connections, and another process would then delete the log that they still write to.
     if not (path.is_file() and os.access(path, os.R_OK | os.W_OK)):
         os.close(ownership.open_file(path, os.O_RDWR | os.O_CLOEXEC, disk.PRIVATE))
     connection = sqlite3.connect(
@@ -360,7 +382,7 @@ def _connect(path: Path, timeout: float, *, movable: bool) -> sqlite3.Connection
         connection.execute("PRAGMA synchronous = FULL")
         # Plaintext must not remain in free pages after its row is deleted.
         connection.execute("PRAGMA secure_delete = ON")
-        # Nor may it reach SQLite's temporary files, which are in another directory.
+        # Plaintext must not reach SQLite's temporary files either, which are in another directory.
         connection.execute("PRAGMA temp_store = MEMORY")
     except BaseException:
         connection.close()

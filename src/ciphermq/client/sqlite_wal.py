@@ -1,8 +1,8 @@
 """Switches a SQLite file to WAL mode, unless that would lose commits.
 
-In WAL mode, SQLite keeps recent commits in a log beside the file's name. Two containers that mount
-only the file, or two processes that use different hard links, would each have a log of their own,
-and would overwrite each other's commits.
+In WAL mode, SQLite keeps recent commits in a log file whose path is derived from the database's
+path. Two containers that mount only the database file, or two processes that use different hard
+links, would each have their own log, and would overwrite each other's commits.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def is_in_wal(connection: sqlite3.Connection) -> bool:
 
 @lru_cache(maxsize=64)
 def _is_mount_point(path: Path, _device: int, _inode: int) -> bool:
-    """Look the file up among Linux's mounts. The file's numbers only renew the cached answer.
+    """Return whether the file is among Linux's mounts. Device and inode only key the cache.
 
     `os.path.ismount` compares devices. It would miss a bind mount within one file system, and
     would take some plain files in a container's overlay for mount points.

@@ -1,8 +1,9 @@
 """W3C trace context in the headers of messages, and handlers' spans, for users of OpenTelemetry.
 
-Headers are sealed, so the trace continues at the receiver and the broker sees none of it. Baggage
-stays out: it is data of the application, which nobody asked to send. The package is not imported
-here: an application without spans has none to pass on.
+Headers are sealed, so the trace continues at the receiver, and the broker sees none of it.
+OpenTelemetry's baggage is not sent, because it is application data that nobody asked to send. This
+module uses OpenTelemetry only if the application has imported it: otherwise there are no spans to
+pass on.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ciphermq.version import __version__
 PARENT_HEADER: Final = "traceparent"
 
 API: Final = "opentelemetry.trace"
-"""The module that an application with spans has imported."""
+"""OpenTelemetry's tracing module. If it is in `sys.modules`, the application may have spans."""
 
 
 def current_span_headers() -> dict[str, str]:
@@ -32,16 +33,17 @@ def current_span_headers() -> dict[str, str]:
 
 
 def traced(headers: Mapping[str, str] | None) -> Mapping[str, str] | None:
-    """`headers` with those of the current span, unless the application has set its own."""
+    """Return `headers` plus the current span's, unless the application has set a `traceparent`."""
     if headers and PARENT_HEADER in headers:
         return headers
     return {**(headers or {}), **current_span_headers()}
 
 
 def continue_trace(headers: Mapping[str, str]) -> None:
-    """Make new spans belong to the trace in a message's `headers`, for the current context's life.
+    """Make new spans in the current context belong to the trace in a message's `headers`.
 
-    To be called only if `API` is imported, and in the context of one handler call.
+    The change is never undone, so call this only in the context of one handler call, and only if
+    `API` is imported.
     """
     if PARENT_HEADER in headers:
         from opentelemetry import context
@@ -57,15 +59,19 @@ def processing(
     headers: Mapping[str, str],
     error_type: Callable[[BaseException], str | None],
 ) -> Iterator[None]:
-    """Make the block a span, by the messaging conventions. To be called only if `API` is imported.
+    """Run the block in a span that follows OpenTelemetry's conventions for messaging.
 
-    `error_type` names an error of the block; None: it is no failure. The span gets neither the
-    error's text nor its traceback, which may quote the message.
+    Call this only if `API` is imported.
+
+    `error_type` returns a name for an exception from the block, or None if the exception is not a
+    failure. The span gets neither the exception's text nor its traceback, because they may quote
+    the message.
     """
     from opentelemetry import context, trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-    # An empty context: without a header, the span that the service was started in is no parent.
+    # Start from an empty context. Otherwise a message without a trace header would become a child
+    # of the span in which the service was started.
     sent_in = TraceContextTextMapPropagator().extract(headers, context.Context())
     creation = trace.get_current_span(sent_in).get_span_context()
     with trace.get_tracer("ciphermq", __version__).start_as_current_span(

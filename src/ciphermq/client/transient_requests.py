@@ -1,7 +1,8 @@
 """Ends the wait for a reply when the broker has dropped a request, or a connection is lost.
 
-The broker confirms a transient request when it has taken it. If no consumer acks it, DROPPED
-follows on the same connection. So a request also ends with that connection.
+The broker confirms a transient request when it accepts it. If no consumer acks the request, the
+broker sends DROPPED on the same connection. That notice can't arrive once the connection has ended,
+so the request fails then too.
 """
 
 from __future__ import annotations
@@ -19,14 +20,15 @@ from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.cmq2.frames import Dropped
 
 _EARLY: Final = 4 * limits.MAX_BATCH_MESSAGES
-"""Notices that are kept for requests whose callers have not seen their confirmation yet. A hostile
-broker can invent any number."""
+"""The most DROPPED notices to keep for requests whose confirmation has not been processed yet. The
+limit is needed because a hostile broker can invent any number of notices.
+"""
 _MAX_REASON: Final = 500
 _ERRORS: Final = {each.code: each for each in (NoConsumer, ConnectionLost)}
 
 
 class TransientRequest:
-    """A request that is not stored, until its reply has come."""
+    """A request that the broker doesn't store, and that awaits its reply."""
 
     __slots__ = ("connection", "failure", "message_id")
 
@@ -62,7 +64,7 @@ class TransientRequests:
             self._confirmed.pop(request.message_id, None)
 
     def confirmed(self, request: TransientRequest, message_id: str) -> None:
-        """The broker has taken the request, which has this id."""
+        """Record that the broker has accepted `request` under `message_id`."""
         if request not in self._open:  # its reply or its timeout came first
             return
         request.message_id = message_id
@@ -89,11 +91,11 @@ class TransientRequests:
     # --- reconnect.ConnectionListener -----------------------------------------------------------
 
     def attach(self, connection: BrokerConnection) -> None:
-        """Take its notices."""
+        """Listen for DROPPED notices on `connection`."""
         connection.on_dropped = self._dropped
 
     def detach(self, connection: BrokerConnection) -> None:
-        """End its requests."""
+        """Fail the requests that were sent on `connection`, which has ended."""
         for request in self._open:
             if request.connection is connection:
                 request.fail(
@@ -107,5 +109,5 @@ class TransientRequests:
         """Nothing to do: `detach` follows."""
 
     def settled(self, connection: BrokerConnection) -> bool:
-        """Whether none of its requests waits for a reply."""
+        """Return whether no request that was sent on `connection` still awaits its reply."""
         return all(request.connection is not connection for request in self._open)

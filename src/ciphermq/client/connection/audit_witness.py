@@ -42,7 +42,7 @@ class AuditWitness:
             task.add_done_callback(self._saving.pop)
 
     async def refresh(self, connection: BrokerConnection) -> None:
-        """Ask for the present head, and store it. Raises what the request raises."""
+        """Fetch the broker's current head, and store it. The request's errors are passed on."""
         if connection.hello.audit_head is not None:
             asked_ms = now_ms()
             found = await connection.request(frames.AuditHead)

@@ -96,7 +96,7 @@ class PublishListener(Protocol):
     def returned(self, connection: BrokerConnection, seq: int, error: Refused) -> None: ...
     def writable(self, connection: BrokerConnection) -> None: ...
     def settled(self, connection: BrokerConnection) -> bool:
-        """Whether every publish on the connection has been answered."""
+        """Return whether every publish on `connection` has been answered."""
 
 
 class ConnectionOwner(Protocol):
@@ -106,10 +106,10 @@ class ConnectionOwner(Protocol):
         """The broker asks for a new connection, to be opened before this one closes."""
 
     def ending(self, connection: BrokerConnection) -> None:
-        """The broker is closing the connection. Acks can still be sent, nothing else."""
+        """Called when the broker is closing the connection. Only acks can still be sent."""
 
     def ended(self, connection: BrokerConnection, error: CipherMQError) -> None:
-        """Called once, at the end, after pending requests have failed."""
+        """Called once when the connection has ended, after its pending requests have failed."""
 
 
 class BrokerConnection:
@@ -147,9 +147,9 @@ class BrokerConnection:
         runs, and its time then replaces the time in HELLO.
         """
         self.replacing = False
-        """The broker has asked for a replacement."""
+        """Whether this connection is to be replaced by a new one."""
         self.useful = False
-        """The broker has answered or delivered something."""
+        """Whether the broker has answered or delivered anything on this connection."""
         self.opened_at = self._loop.time()
 
     # --- state --------------------------------------------------------------------------------
@@ -387,7 +387,8 @@ class BrokerConnection:
             await asyncio.wait(list(self._nacks))
         if self._has_refused_nack and self.alive:
             _log.warning("the broker has refused a nack, so the client reconnects")
-            self.useful = False  # the back-off grows while the broker goes on refusing
+            # The back-off then grows for as long as the broker keeps refusing.
+            self.useful = False
             # The message of the refused nack may be redelivered, and later deliveries must not be
             # handled before it. Closing the connection requeues them all.
             self.close("a nack was not stored")
@@ -507,7 +508,8 @@ class BrokerConnection:
 
     def _refused(self, request: int, error: Refused) -> None:
         self._kinds.pop(request, None)
-        self._consuming.pop(request, None)  # a hostile broker may answer again, with anything
+        # Forget the sink, because a hostile broker could answer the same request again.
+        self._consuming.pop(request, None)
         answer = self._requests.pop(request, None)
         if answer is not None and not answer.done():
             answer.set_exception(error)

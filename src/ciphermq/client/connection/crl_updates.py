@@ -232,7 +232,8 @@ class CrlUpdates:
                     client=self._identity.name,
                 )
         except (CipherMQError, OSError) as error:
-            # A message that has waited in its queue has an older CRL, which is no sign of a replay.
+            # A message that has waited in its queue may carry an older CRL. That is normal, and no
+            # sign of a replay.
             is_older = isinstance(error, RevocationListStale) and self._is_genuine(der)
             log = _log.debug if is_older else _log.info
             log("a CRL that came with a message was not accepted", error=str(error))

@@ -1,11 +1,11 @@
 """Gets the next CRL from the broker when the client's own has expired, or is dated in the future.
 
-With such a CRL the client can't check the broker's certificate, so TLS always refuses the
-broker, and the client can't get the newer CRL. So the client makes one more connection, only for
-that CRL. It checks the broker's CA and name as always, and its revocation by the expired
-CRL. It accepts nothing there but a CRL that a trusted CA signed and that is newer than all
-seen before. Then it connects again and checks the broker by the new CRL. An attacker with the key
-of a revoked broker gains nothing: an old CRL is refused.
+With such a CRL the client can't check the broker's certificate, so TLS always refuses the broker,
+and the client can't get the newer CRL. So the client makes a separate connection just for that CRL.
+It checks the broker's CA and name as usual, and checks for revocation against the expired CRL. On
+that connection it accepts only a CRL that a trusted CA has signed, and that is newer than all seen
+before. Then it connects again, and checks the broker against the new CRL. An attacker with a
+revoked broker's key gains nothing, because an old CRL is refused.
 """
 
 from __future__ import annotations

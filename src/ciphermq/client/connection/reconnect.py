@@ -194,7 +194,7 @@ class ReconnectingConnection:
             listener.attach(connection)
 
     def remove_listener(self, listener: ConnectionListener) -> None:
-        """The reverse of `add_listener`."""
+        """Stop notifying `listener`."""
         if listener in self._listeners:
             self._listeners.remove(listener)
 

@@ -1,8 +1,9 @@
 """Repeats a client's registration and declarations when the broker has lost its data.
 
-A HELLO has the id of the broker's store. When that changes, the client registers its key record
-again and repeats its declarations, before its senders and receivers get the connection. What the
-broker can't take yet, such as a binding to another client's exchange, is retried in the background.
+The broker's HELLO carries the id of its store. When that id changes, the client registers its key
+record again and repeats its declarations, before its senders and receivers get the connection.
+Whatever the broker can't accept yet, such as a binding to another client's exchange, is retried in
+the background.
 
 The client can't verify the id, so a change never makes it forget a pin, a version, a CRL number or
 an audit head. A hostile broker that claims a loss only gets what the client has sent it before.
@@ -30,8 +31,9 @@ from ciphermq.errors import (
 from ciphermq.protocol.cmq2 import frames
 
 MAX_DECLARATIONS: Final = 16_384  # limit
-"""Queues, exchanges, bindings and updates that a client remembers for a broker that loses its data.
-Above it the client forgets the oldest."""
+"""How many queues, exchanges, bindings and updates a client remembers, to declare them again if the
+broker loses its data. Above this, the client forgets the oldest.
+"""
 
 _MAX_ID: Final = 64
 

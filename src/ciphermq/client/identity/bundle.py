@@ -121,9 +121,11 @@ def collect(directory: Path) -> dict[str, bytes]:
 
 
 def write_flat(directory: Path, target: Path, *, sealing: bool = True) -> list[str]:
-    """Write the identity in `directory` to the new directory `target`, with no subdirectories, and
-    return the files' names. Without `sealing`, the sealing keys are left out. Raises
-    `FileExistsError`."""
+    """Copy the identity in `directory` to the new directory `target`, without subdirectories.
+
+    Returns the files' names. Unless `sealing` is set, the sealing keys are left out. Raises
+    `FileExistsError` if `target` exists.
+    """
     layout.read_certificate(directory)
     parts = {
         name.replace("/", "."): data

@@ -51,7 +51,9 @@ LOW_STATE_SPACE: Final = 4 * limits.MIB  # limit
 """With less free space in its state directory, a mounted identity warns."""
 
 _GENERATION: Final = "..data"
-"""Kubernetes' symbolic link to the present files of a volume. Each file is a link through it."""
+"""Kubernetes' symbolic link to a volume's current content. Each file is a link that leads through
+it.
+"""
 _MEMORY_FILES: Final = Path("/proc/self/fd")
 POSTDATED_CRL: Final = "postdated-crl.pem"
 """The file of the set-aside CRLs: those that are stored but not in use, mostly because they are
@@ -356,7 +358,7 @@ class IdentityDirectory:
     def revocation(self) -> CertificateError | None:
         """Return an error if the identity's CRLs revoke one of its own certificates, or else None.
 
-        CRLs that none of its CAs signed are ignored.
+        CRLs that none of the identity's CAs has signed are ignored.
         """
         verifier = ChainVerifier(files.read_ca_certificates(self.path))
         for der in self.crls():
@@ -459,7 +461,8 @@ def _store(
 ) -> bool:
     trust.check_crl(crl.latest)
     lowest = trust.lowest_crl_number(crl.issuer_sha256)
-    # The trust file doesn't know a CRL that was copied here by hand and not loaded yet.
+    # A CRL that was copied here by hand and not loaded yet is unknown to the trust file. So we also
+    # merge with the CRLs on disk.
     stored = files.crls_of(path, crl.issuer)
     known = [each for each in (*stored, *crl.parts) if each.number >= lowest]
     (merged,) = crl_merge.merge((each for each in used if each.number >= lowest), known, now_ms)

@@ -77,9 +77,9 @@ def create(
 ) -> x509.Certificate:
     """Make the identity `name` in the new directory `path`, certified by `authority`.
 
-    Its certificate lasts `lifetime` seconds, by default as the CA chooses. Its keys are encrypted
-    when there is a `passphrase`; those that `plan` names are on a token. Raises `FileExistsError`
-    when `path` exists, `AuthorityError` as `Authority.issue_client` does.
+    The certificate lasts `lifetime` seconds, or the CA's default. The keys are encrypted if there
+    is a `passphrase`, and the keys that `plan` names are on a token. Raises `FileExistsError` if
+    `path` exists, and `AuthorityError` as `Authority.issue_client` does.
     """
     suite = suite or fips.default_suite()
     settings = IdentitySettings(names.check_issuable(name), url, server_name, suite.name)
@@ -230,8 +230,9 @@ def renew_elsewhere(name: str, *, authority: Authority, now_ms: int) -> RenewedC
 def renew_with_new_key(
     path: Path, *, authority: Authority, now_ms: int, passphrase: str | None
 ) -> RenewedCertificates:
-    """Give the identity in `path` a new certificate and a new key, encrypted with the same
-    passphrase, and a new sealing key.
+    """Give the identity in `path` a new certificate, certificate key and sealing key.
+
+    The new keys are encrypted with the same passphrase.
 
     Every client that pinned the old key must run ``ciphermq keys trust``. Raises `UsageError` if
     that key is on a token, or a token decrypts its file.
@@ -316,8 +317,8 @@ def install_certificate(
 
     With `dedicated`, also set the identity's `dedicated_issuer`.
 
-    Raises `CertificateError` when it is for another name or key, or when the identity trusts
-    another CA already: an answer must not be able to change that.
+    Raises `CertificateError` if the answer is for another name or key, or comes from another CA
+    than the identity already trusts. An answer must not be able to change the trusted CA.
     """
     settings = before = IdentitySettings.read(path)
     if dedicated:
@@ -474,8 +475,10 @@ def _check_certificate(
     authorities: Sequence[bytes],
     now_ms: int,
 ) -> ChainVerifier:
-    """Check that `certificate` is for this identity and issued by one of `authorities`, whatever
-    the date."""
+    """Check that `certificate` is for this identity, and that one of `authorities` issued it.
+
+    An expired certificate passes this check.
+    """
     name = settings.name
     if names.client_id_of(certificate) != name:
         raise CertificateError(f"the certificate is not for {name!r}")

@@ -85,8 +85,11 @@ PKCS11: Final = "pkcs11"
 
 
 class V1IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``[one_x]`` in ``identity.toml``: whether the identity accepts messages of CipherMQ 1.x,
-    which anybody can forge, and how its 1.x peers seal them."""
+    """``[one_x]`` in ``identity.toml``: the settings for messages of CipherMQ 1.x.
+
+    They say whether the identity accepts such messages, which anybody can forge, and how its 1.x
+    peers seal them.
+    """
 
     dialect: str
     """A `SessionSeal` value. There is no default, because the two dialects are incompatible."""
@@ -226,7 +229,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.token is not None and self.token.signing_id is not None
 
     def numbers_messages(self, authorities: Iterable[x509.Certificate]) -> bool:
-        """Whether the identity numbers its messages, by its own choice or else by its CAs'."""
+        """Return whether the identity numbers its messages. Its own setting overrides its CAs'."""
         if self.numbering is not None:
             return self.numbering
         return all(

@@ -137,7 +137,7 @@ class Identity:
         self.v1 = load_v1_reader(path, self.settings.one_x, self.keyring)
         """The reader for messages of CipherMQ 1.x, or None if the identity doesn't accept them."""
         self.told = False
-        """Whether the user has seen `warnings` already."""
+        """Whether the `warnings` have already been shown to the user."""
         self.key_commands: dict[str, str] = {}
         """The command that supplied the identity's passphrase, if any, keyed by the name of the
         environment variable that holds the command.

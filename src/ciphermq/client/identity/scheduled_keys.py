@@ -330,12 +330,14 @@ class ScheduledKeys(SealingKeys):
 
     @property
     def file_days(self) -> list[int]:
-        """For each used key from before the schedule, the last day that senders sealed to it."""
+        """For each used key from before the schedule, the last day on which senders sealed
+        to it.
+        """
         return [day for day in self._file_days if day]
 
     @property
     def has_key_files(self) -> bool:
-        """Whether keys from before the schedule are left."""
+        """Whether any key files from before the schedule are left."""
         return bool(self._in_files)
 
     @property

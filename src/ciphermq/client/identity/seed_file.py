@@ -43,7 +43,7 @@ class Seeds(NamedTuple):
     held: tuple[HeldSeed, ...]
     """The seeds, oldest first."""
     checked_ms: int = 0
-    """The confirmed time at which a client last looked for keys to delete."""
+    """When a client last looked for keys to delete. The broker's clock has confirmed this time."""
 
 
 class _StoredSeed(msgspec.Struct, forbid_unknown_fields=True):

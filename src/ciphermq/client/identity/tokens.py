@@ -227,8 +227,8 @@ def wrap_identity(
 def unwrap_identity(path: Path, token: Token, *, phrase: str | None, cost: Cost = STRONG) -> None:
     """Undo `wrap_identity`: protect the key files with `phrase`, or decrypt them if it is None.
 
-    If the token holds no other key of the identity, the token's settings are removed, so the
-    identity starts without a PIN.
+    If the token holds no other key of the identity, the token's settings are removed, so that the
+    identity no longer needs a PIN.
     """
     with disk.locked(path / files.LOCK):
         if not (path / files.HSM_WRAPPED).exists():

@@ -181,8 +181,10 @@ class TrustFile:
         return dict(sorted(self.read().one_x.items()))
 
     def trust_v1(self, client: str, fingerprint: bytes) -> None:
-        """Trust only the key with this fingerprint as the 1.x key of `client`: a person confirmed
-        it. No 1.x key is trusted on first sight."""
+        """Trust only the 1.x key with this fingerprint for `client`, as a person has confirmed.
+
+        A 1.x key is never trusted on first use.
+        """
 
         def change(content: TrustContent) -> None:
             content.one_x[client] = fingerprint.hex()

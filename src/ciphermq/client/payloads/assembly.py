@@ -198,7 +198,7 @@ class FileAssembly:
 
 
 class _explained:  # noqa: N801 - used like a function
-    """Turns an `OSError` in the block into a `StoreError` about the directory."""
+    """Turns an `OSError` in the block into a `StoreError` that names the directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -215,7 +215,7 @@ class _explained:  # noqa: N801 - used like a function
 
 
 def forget(directory: Path, sender: str, payload: int) -> None:
-    """Delete what a killed receiver has left of a payload whose message is done."""
+    """Delete the files that a killed receiver has left of a payload whose message is done."""
     name = f"{sender}-{payload:016x}"
     for path in (directory / f"{name}{_COMPLETE}", directory / f"{name}{_UNFINISHED}"):
         _delete(path)

@@ -137,7 +137,10 @@ class _FileWatch:
 
 
 def version_of(descriptor: int) -> tuple[int, int, int]:
-    """A file's size and times. The change time is among them because a writer can set the
-    modification time back, as ``rsync --inplace --times`` does."""
+    """Return a file's size, modification time and change time.
+
+    The change time is included because a writer can set the modification time back, as
+    ``rsync --inplace --times`` does.
+    """
     status = os.fstat(descriptor)
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns

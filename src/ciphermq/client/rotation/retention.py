@@ -89,7 +89,7 @@ class KeyRetention:
         self._overdue_ms: int | None = None
         """When this process first found keys overdue, by the steady clock, or None if none are."""
         self._sealed_day: int | None = None
-        """The day of the oldest message that waited at the last check."""
+        """The day of the oldest message that was waiting at the last check, or None."""
 
     async def check(self) -> None:
         """Delete the keys that are due. Errors are logged."""

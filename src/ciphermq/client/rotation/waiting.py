@@ -83,7 +83,8 @@ async def oldest_waiting(
 
     Raises a `CipherMQError` when the broker doesn't say, or its answer is incomplete.
     """
-    since_ms = max(0, since_ms - limits.CLOCK_SKEW * 1000)  # a sender's clock may be behind
+    # Allow for a sender's clock that is behind.
+    since_ms = max(0, since_ms - limits.CLOCK_SKEW * 1000)
     try:
         async with asyncio.timeout(_SURVEY_TIMEOUT):
             found = [
@@ -152,7 +153,7 @@ async def _oldest_in(
 
 
 async def _all_batches(context: ClientContext, queue: _ListedQueue) -> list[_PeekedBatch]:
-    """The batches of a queue if this client can see every one of them, otherwise none."""
+    """Return the batches of `queue`, or an empty list unless this client can see all of them."""
     if queue.batches >= limits.MAX_PEEK or ids.group_owner(queue.name) not in (None, context.name):
         return []
     try:

@@ -33,7 +33,7 @@ Chunk = list[Payload | OutgoingMessage]
 """A list of messages that are handled together."""
 
 Progress = Callable[[int], object]
-"""Called with the number of messages confirmed so far."""
+"""A callback that gets the number of messages confirmed so far."""
 
 
 class BulkSend:

@@ -62,8 +62,10 @@ class PublishStream:
         """The total size of the unconfirmed batches."""
 
     def reserve(self) -> Self:
-        """Return an async context manager that waits until the window has capacity for one more
-        batch. Inside its block, no other caller seals or sends on this stream."""
+        """Return an async context manager that waits until the window has room for one more batch.
+
+        Inside its block, no other caller seals or sends on this stream.
+        """
         return self
 
     async def __aenter__(self) -> None:

@@ -97,7 +97,7 @@ class SealedBatch(NamedTuple):
     numbered: bool = False
     """Whether the batch carries message numbers."""
     confirmed: Callable[[], None] = lambda: None
-    """To be called when the broker has confirmed it."""
+    """The function to call when the broker has confirmed the batch."""
 
 
 class _PreparedRoute:

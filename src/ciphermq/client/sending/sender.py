@@ -149,7 +149,7 @@ class Sender:
         self._stream = PublishStream(window, self._wake.set, for_callers=True)
         self._buffer_lock = asyncio.Lock()
         self._message_left = asyncio.Event()
-        """Set when a message has left the buffer, or needs no answer any more."""
+        """An event that is set when a message leaves the buffer, or is no longer awaited."""
         self._task: asyncio.Task[None] | None = None
         self._unconfirmed = 0
         """The number of messages from `send` and `post` that are in unconfirmed batches."""
@@ -157,7 +157,9 @@ class Sender:
         self._poster = PayloadPoster(payloads, self._stream)
         self._closed = False
         self._key_refusal: Unavailable | None = None
-        """Why the broker can't look up the receivers' keys, while messages wait for them."""
+        """The broker's refusal to look up the receivers' keys, while messages wait for
+        those keys.
+        """
         self._batch_id: bytes | None = None
         """See `preset_id`."""
 

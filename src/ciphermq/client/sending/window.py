@@ -8,7 +8,7 @@ or finally refused. It resends a batch, always in its original order, in three c
   batch id, so a batch that had arrived is confirmed again, but not stored again.
 * The refusal is temporary, as with a full queue. The batch's stream waits a while, and then
   continues with that batch.
-* a refusal of an earlier batch: to keep the order, the broker refuses all that follow it on the
+* An earlier batch was refused. To keep the order, the broker refuses all later batches on the
   connection until it sees the `restart` flag.
 
 Because of the last case, nothing is sent after a refusal until all batches in flight have been

@@ -41,10 +41,12 @@ class Client(BlockingAdministration):
     call that is waiting.
 
     A client is also closed when the program has dropped it and all its senders, receivers and
-    messages. Requests of a closed client raise `UsageError`. While the broker can't serve a
-    request, it answers `Unavailable`: requests that are safe to repeat are retried and raise that
-    when their timeout ends, and the others raise it at once. A client that would not be allowed to
-    see a name gets `AccessRefused` instead of `NotFound`, even if the name doesn't exist.
+    messages. Requests of a closed client raise `UsageError`.
+
+    While the broker can't serve a request, it answers `Unavailable`. A request that is safe to
+    repeat is then retried until its timeout, and other requests raise the error at once. If a
+    client would not be allowed to see a name, it gets `AccessRefused` instead of `NotFound`, even
+    if the name doesn't exist.
     """
 
     def __init__(self, loop: Loop, client: connection.Client) -> None:
@@ -144,15 +146,16 @@ class Client(BlockingAdministration):
                 forever.
             name: The consumer's name. A receiver replaces this client's earlier one of the same
                 name.
-            exclusive: Whether to be the queue's only consumer. While the queue has another, this
-                receiver is a standby, and then takes over in the queue's order. On a cluster or
-                an older broker, receiving raises `PreconditionFailed`.
+            exclusive: Whether to be the queue's only consumer. While the queue has another
+                consumer, this receiver waits as a standby, and later takes over without changing
+                the order of the messages. On a cluster or an older broker, receiving raises
+                `PreconditionFailed`.
             max_payload: The largest payload to keep in memory, in bytes. A larger one is in
                 `Message.file`.
             directory: The directory for the files of larger payloads, which are not encrypted. The
                 default is `payloads` in the identity's directory.
-            senders: The senders to accept: clients, groups whose members count, and patterns of
-                clients such as `"web-*"`. None accepts every client of the CA.
+            senders: The senders to accept: client ids, groups (for all their members), and patterns
+                of client ids such as `"web-*"`. None accepts every client of the CA.
             routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
                 `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
                 route.
@@ -226,8 +229,8 @@ class Client(BlockingAdministration):
         Args:
             queue: The queue. The default is this client's inbox queue.
             messages: How many messages to ask for. Batches come whole, so there may be more.
-            senders: The senders to accept: clients, groups whose members count, and patterns of
-                clients such as `"web-*"`. None accepts every client of the CA.
+            senders: The senders to accept: client ids, groups (for all their members), and patterns
+                of client ids such as `"web-*"`. None accepts every client of the CA.
             routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
                 `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
                 route.
@@ -387,8 +390,8 @@ class Client(BlockingAdministration):
     def register_key(self) -> bytes:
         """Register this client's key record, so that others can seal messages for it.
 
-        This also creates the client's inbox queue, and renews the record if needed. Receivers do it
-        by themselves.
+        This also creates the client's inbox queue, and renews the record if needed. A receiver
+        registers the record by itself.
 
         Returns:
             The signed key record.
@@ -425,7 +428,7 @@ class Client(BlockingAdministration):
         return self._loop.run(self._client.rotate_key())
 
     def key_record(self, client: str) -> VerifiedRecord:
-        """Fetch a client's key record, bypassing the cache, and verify it as before sealing.
+        """Fetch a client's key record, bypassing the cache, and verify it as a sender would.
 
         Args:
             client: The client id.

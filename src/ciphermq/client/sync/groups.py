@@ -14,8 +14,8 @@ from ciphermq.crypto.group_records import VerifiedGroup
 class Groups:
     """Creates and changes groups, whose members share a key and a queue.
 
-    `Client.groups` is this object. A group's name is its owner's, a slash and a second part, such
-    as `alice/orders`, and only the owner changes it.
+    `Client.groups` is this object. A group's name consists of its owner's name, a slash and a
+    second part, such as `alice/orders`. Only the owner can change the group.
 
     Methods that return a group's record return it verified, with `group`, `owner`, `clients`,
     `version`, `not_before_ms` and `not_after_ms`.
@@ -30,7 +30,7 @@ class Groups:
         self._groups = own
 
     def show(self, name: str) -> VerifiedGroup:
-        """Fetch the newest record of any group, and verify it as before sealing.
+        """Fetch the newest record of any group, and verify it as a sender would.
 
         Args:
             name: The group.
@@ -72,9 +72,9 @@ class Groups:
         Args:
             name: The group's name, which begins with this client's id and a slash.
             members: The other members. This client is always one.
-            days: How long each record is valid, 1 to 365 whole days. Meanwhile a hostile broker
-                can hide a member's removal from a sender, and others can send while this client is
-                offline.
+            days: How long each record is valid, 1 to 365 whole days. For that long, others can send
+                while this client is offline, but a hostile broker can also hide a member's removal
+                from a sender. With a rotation schedule, it is `offline_days` + 1 at most.
 
         Returns:
             The group's first record.
@@ -93,7 +93,7 @@ class Groups:
         return self._loop.run(self._groups.create(name, members, days=days))
 
     def add(self, name: str, *members: str) -> VerifiedGroup:
-        """Add members. They can open everything that was ever sent to the group.
+        """Add members. They also get all the former keys that the group still has.
 
         Args:
             name: The group.
@@ -117,8 +117,8 @@ class Groups:
     def remove(self, name: str, *members: str) -> VerifiedGroup:
         """Remove members, and give the group a new key.
 
-        The broker ends their receivers. They can't open what is sealed with the new record, but
-        they keep the keys for everything before.
+        The broker ends the removed members' receivers. Removed members can't open what is sealed
+        with the new record, but they keep the keys for everything before.
 
         Args:
             name: The group.

@@ -89,7 +89,7 @@ class _BlockingCall(Generic[T]):
 
 
 class Loop:
-    """One client's use of an event loop in a thread. Made by `running_loop`.
+    """One client's handle on an event loop that runs in a thread. `running_loop` creates it.
 
     The client holds a reference to this object, and so do its senders, receivers and messages.
     """

@@ -99,10 +99,12 @@ class Receiver:
         )
         source.call_on_ending(self._flush_committed)
         self._stopped = False
-        """Set at once by `stop`, before the client's thread has stopped the source."""
+        """Whether `stop` was called. This is set before the client's thread stops the source."""
         self._closed = False
         self._asking = threading.Lock()
-        """Held by the one thread that waits for messages."""
+        """The lock that a thread holds while it waits for messages. Only one thread waits at a
+        time.
+        """
         self._own = threading.local()
 
     # --- in a loop ------------------------------------------------------------------------------
