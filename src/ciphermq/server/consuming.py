@@ -328,7 +328,10 @@ class ConsumerHandler:
         context = self._context
         self._require_consume(frame.queue)
         if not 1 <= frame.messages <= limits.MAX_CREDIT:
-            raise BadRequest(f"can't fetch {frame.messages} messages; at least one")
+            raise BadRequest(
+                f"can't fetch {frame.messages} messages: ask for at least one, and at most "
+                f"{limits.MAX_CREDIT}"
+            )
         fetched = 0
         while fetched < frame.messages and self.writable:
             deliveries = await context.engine.fetch(
@@ -470,5 +473,5 @@ def _members_unknown(group: str) -> Unavailable:
 
 def _checked_credit(messages: int) -> int:
     if not 0 <= messages <= limits.MAX_CREDIT:
-        raise BadRequest(f"a credit of {messages}; 0 to {limits.MAX_CREDIT} are allowed")
+        raise BadRequest(f"a credit of {messages} is out of range: use 0 to {limits.MAX_CREDIT}")
     return messages

@@ -252,7 +252,10 @@ class Server:
         if (stray := self._tls.current.stray_key) is not None:
             _log.warning(stray)
         if self._settings.access.allow_all:
-            _log.warning("every client may do what an administrator may (access.allow_all)")
+            _log.warning(
+                "every client has an administrator's rights, because access.allow_all is true: "
+                "for production, set it to false and write access rules"
+            )
         if self.zmq_listener is not None:
             allow_all_open_files()
         self.acceptor.max_connections = connections_possible(self._settings.server.max_connections)
@@ -387,7 +390,7 @@ class Server:
         if self.zmq_listener is not None:
             self.zmq_where = self.zmq_listener.start()
             bound = address.format_address(self.zmq_where)
-            _log.info("listens over ZeroMQ too", address=f"{address.ZMQ_SCHEME}://{bound}")
+            _log.info("also listening over ZeroMQ", address=f"{address.ZMQ_SCHEME}://{bound}")
 
     async def stop(self) -> None:
         """Let clients finish for `server.drain_seconds`, then close everything.

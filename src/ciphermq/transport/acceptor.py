@@ -128,7 +128,7 @@ class ConnectionAcceptor:
         if probed:
             # Monitors test the port every few seconds, so don't report this as an error.
             self.counters.add("probes")
-            _log.debug("only looked whether the broker is there", peer=peer)
+            _log.debug("a peer probed the port without a TLS handshake", peer=peer)
             return
         self.counters.add("tls_failed")
         self.counters.add("refused")
@@ -154,7 +154,10 @@ class ConnectionAcceptor:
         self._displaced += 1
         if (now := clock.source.monotonic()) - self._displaced_logged >= 1:
             _log.warning(
-                "the oldest handshakes are ended for newer ones", peer=peer, number=self._displaced
+                "too many unfinished handshakes: closing the oldest to admit new connections. "
+                "If this continues, check for a port scan or a flood of connections",
+                peer=peer,
+                number=self._displaced,
             )
             self._displaced, self._displaced_logged = 0, now
 

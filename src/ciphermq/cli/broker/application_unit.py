@@ -192,7 +192,7 @@ def _passphrase(identity: Path, file: Path | None) -> tuple[str, str]:
 
     if not (identity / WRAPPED).exists():
         return "", ""
-    what = f"the identity {identity.name!r}"
+    what = f"the private keys in {identity}"
     found = systemd.passphrase(file, needed=f"the service needs the passphrase of {what}")
     # Otherwise a wrong passphrase shows only in the journal. A token would ask for its PIN too.
     if file is not None and IdentitySettings.read(identity).token is None:

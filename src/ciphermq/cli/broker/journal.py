@@ -218,7 +218,10 @@ def start_empty(
         return
     print(f"the next start makes a new journal and catalog in {storage.directory}")
     if names.complete:
-        print(f"{count} names stay reserved until their owners register or declare them again")
+        print(
+            f"the names of {count} former inboxes, queues and exchanges stay reserved: no other "
+            "client can take a name before its owner has connected or declared it again"
+        )
     else:
         print(
             "there is no complete list of the former names: those in the access rules are reserved"

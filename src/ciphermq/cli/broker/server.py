@@ -26,14 +26,16 @@ ConfigOption = Annotated[
 def server(
     config: ConfigOption = None, home: HomeOption = None, as_json: JsonOption = False
 ) -> None:
-    """Run a broker. It prints one line when it is ready, and its log to standard error. SIGTERM
-    or Ctrl-C stops it in order, and so does closing its terminal.
+    """Run a broker.
+
+    The broker prints one line when it is ready, and logs to standard error. SIGTERM, Ctrl-C or
+    closing its terminal shuts the broker down cleanly.
 
     The broker reads replaced certificates, CRLs and access rules within seconds, and
     at once on SIGHUP.
 
-    Every value of the configuration can be overridden by CIPHERMQ_SECTION__KEY in the
-    environment.
+    To override a value of the configuration, set the environment variable CIPHERMQ_SECTION__KEY,
+    such as CIPHERMQ_SERVER__ADDRESS.
     """
     # A SIGHUP to reload files would otherwise kill a server that is starting or stopping.
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -51,7 +53,7 @@ def server(
     try:
         serve(settings, logs, path, as_json=as_json, attended=attended)
     except CipherMQError as error:
-        get_logger("server").error("the server ends", reason=str(error))
+        get_logger("server").error("the broker exits because of an error", reason=str(error))
         raise
     finally:
         logs.stop()

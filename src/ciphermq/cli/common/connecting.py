@@ -49,7 +49,7 @@ def load_identity(access: ConnectionOptions, *, administers: bool = False) -> Id
     pin = tokens.identity_pin(path, access.pin_file)
     identity = passphrases.unlock(
         access.passphrase_file,
-        f"the identity {path.name!r}",
+        f"the private keys in {path}",
         lambda phrase: Identity.load(path, phrase, pin=pin),
         needed=encrypted,
     )

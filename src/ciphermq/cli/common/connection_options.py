@@ -28,7 +28,7 @@ TimeoutOption = Annotated[
         "--timeout",
         parser=DurationParser(min=0.1, forever=True),
         metavar="DURATION",
-        help="Longest wait for the broker's answer.",
+        help="How long to wait for the broker's answer.",
     ),
 ]
 BrokerWaitOption = Annotated[
@@ -37,7 +37,7 @@ BrokerWaitOption = Annotated[
         "--wait-for-broker",
         parser=DurationParser(min=0, forever=True),
         metavar="DURATION",
-        help="Longest wait for a broker that can't be reached; 0: none.",
+        help="How long to wait for a broker that can't be reached. With 0, fail at once.",
         show_default=False,
     ),
 ]

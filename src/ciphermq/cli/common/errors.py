@@ -128,6 +128,6 @@ def ending(as_json: bool) -> Iterator[Ending]:
     except Exception as error:
         if os.environ.get("CIPHERMQ_DEBUG"):
             raise
-        hint = "this is a defect; CIPHERMQ_DEBUG=1 shows where"
+        hint = "this is a defect in CipherMQ; set CIPHERMQ_DEBUG=1 for the traceback"
         show_error(f"{type(error).__name__}: {error} ({hint})", "internal", as_json=as_json)
         end.status = OTHER

@@ -69,8 +69,8 @@ UrlOption = Annotated[
     typer.Option(
         "--url",
         envvar="CIPHERMQ_URL",
-        help="Broker, cmq://HOST:PORT or zmq+tls://HOST:PORT; several servers with commas. "
-        "Default: the identity's own.",
+        help="The broker's URL: cmq://HOST:PORT or zmq+tls://HOST:PORT. Separate several servers "
+        "with commas. Default: the URL that is stored with the identity.",
         show_default=False,
     ),
 ]
@@ -84,7 +84,7 @@ PassphraseFileOption = Annotated[
     ),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="JSON instead of text, also for errors.")]
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask.")]
+YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask for confirmation.")]
 
 
 class DefaultsToList(typer.core.TyperGroup):

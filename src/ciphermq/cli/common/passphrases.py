@@ -158,7 +158,7 @@ def warn_unprotected(keys: str) -> None:
     if not sys.stdin.isatty():
         typer.echo(
             f"warning: {keys} have no passphrase: none was given, and there is no terminal to ask "
-            "at",
+            "for one",
             err=True,
         )
 

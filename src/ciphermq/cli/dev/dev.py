@@ -25,8 +25,8 @@ def dev(
         typer.Option(
             min=1,
             max=65535,
-            help="The broker's port. Default: the port of the last start, at first 7443, or a "
-            "free one if that is in use.",
+            help="The broker's port. Default: the same port as last time (7443 the first time), "
+            "or a free port if that one is in use.",
             show_default=False,
         ),
     ] = None,
@@ -35,7 +35,7 @@ def dev(
         typer.Option(
             exists=True,
             file_okay=False,
-            help="A directory with code outside the current one; repeat it for more.",
+            help="Also watch this directory for changed code; repeat it for more.",
             show_default=False,
         ),
     ] = None,
@@ -43,10 +43,11 @@ def dev(
 ) -> None:
     """Run a broker and your services for development, and restart a service when its code changes.
 
-    It makes ./ciphermq if there is none, and adds identities for the services and for the senders
-    that their handlers name. Their keys are not encrypted, so it refuses a deployment whose CA has
-    a passphrase or whose broker is not on loopback. Beside Django's manage.py, the services get
-    that project's settings. Ctrl-C stops everything, and the next start has all messages.
+    The command creates the deployment ./ciphermq if it is missing, and adds identities for the
+    services and for the senders that their handlers name. Those identities' keys are not
+    encrypted, so the command refuses a deployment whose CA has a passphrase or whose broker is not
+    on loopback. In a directory with Django's manage.py, the services use that project's settings.
+    Ctrl-C stops everything. Queued messages are kept for the next start.
     """
     import asyncio
 

@@ -206,7 +206,7 @@ def wrap(
         path = lookup.find_for_client(identity, home)
         opened_token = _token_of(path, module, token, pin_file)
         needed = (path / files.WRAPPED).exists()
-        phrase = passphrases.existing(passphrase_file, f"the identity {path.name!r}", needed=needed)
+        phrase = passphrases.existing(passphrase_file, f"the private keys in {path}", needed=needed)
         wrap_identity(path, opened_token, chosen, phrase=phrase, pin_source=pin_source, pkcs1=pkcs1)
         done = path
     else:

@@ -31,7 +31,7 @@ def init(
     host: Annotated[
         list[str] | None,
         typer.Option(
-            help="A host name or address that clients find the broker under; repeat it for more. "
+            help="A host name or address at which clients reach the broker; repeat it for more. "
             "The first goes into the clients' URL.  [default: localhost, 127.0.0.1, ::1]",
             show_default=False,
         ),
@@ -58,8 +58,9 @@ def init(
         bool,
         typer.Option(
             "--production",
-            help="Switch on certificates of 30 days that renew themselves, CRLs of 7 days and "
-            "sealing keys that rotate, also for identities that are added later.",
+            help="Use certificates that last 30 days and renew themselves, revocation lists (CRLs) "
+            "that last 7 days, and sealing keys that rotate. This also applies to identities that "
+            "you add later.",
         ),
     ] = False,
 ) -> None:
@@ -112,12 +113,12 @@ def init(
             }
         )
         return
-    protection = "its key is under your passphrase"
+    protection = "its key is encrypted with your passphrase"
     if ca_passphrase is None:
         protection = "its key is NOT ENCRYPTED (--no-passphrase): not for production"
     at = "" if directory == _DEFAULT else home_option(directory)
     server = "" if directory == _DEFAULT else f" --config {shlex.quote(str(made.config))}"
-    care = "It is needed only to issue. Keep it offline, and back it up."
+    care = "Only issuing and revoking need it. Keep it offline, and back it up."
     steps = f"""Next:
   ciphermq server{server}
   ciphermq identity add alice{at}
@@ -133,13 +134,13 @@ def init(
 
   ca/           the certificate authority; {protection}.
                 {care}
-  server/       all that the broker needs. Give it this directory, and no other.
+  server/       the broker's files. Give the broker only this directory.
   admin/        the administrator's identity
-  identities/   will hold those that you add
+  identities/   the identities that you add later
 
 Clients find the broker at {url}
 (its certificate is for {", ".join(hosts)}).
-The CA's fingerprint, to compare by telephone:
+The CA's fingerprint, which each client's owner can check with you, such as by telephone:
   {fingerprint(digest)}
 
 {steps}"""

@@ -93,7 +93,7 @@ def receive(
     reply: Annotated[
         bool,
         typer.Option(
-            "--reply", help="What the command prints is the reply to a message that asks for one."
+            "--reply", help="If a message asks for a reply, reply with the output of --exec."
         ),
     ] = False,
     count: Annotated[
@@ -112,11 +112,11 @@ def receive(
     ] = None,
     prefetch: Annotated[
         int | None,
-        typer.Option(min=1, help="Unacknowledged messages at a time.", show_default=False),
+        typer.Option(min=1, help="Limit on unacknowledged messages.", show_default=False),
     ] = None,
     name: Annotated[
         str | None,
-        typer.Option(help="Replace an earlier receiver of this name at once."),
+        typer.Option(help="Name this receiver. It replaces an earlier receiver of the same name."),
     ] = None,
     senders: Annotated[
         list[str] | None,
@@ -141,7 +141,8 @@ def receive(
         typer.Option(
             parser=SizeParser(min=0),
             metavar="SIZE",
-            help="Accept no larger payload. Larger ones become dead letters, and are not fetched.",
+            help="The largest payload to accept. Larger ones become dead letters without being "
+            "fetched.",
             show_default=False,
         ),
     ] = None,
@@ -208,9 +209,9 @@ def _check(plan: ReceivePlan) -> None:
     check_apart("--inbox", plan.inbox, plan.to)
     Acceptance.of(plan.routes, plan.senders, plan.max_size)
     if plan.exchange is None and (plan.keys or plan.unsubscribe):
-        raise UsageError("--key and --unsubscribe are about a subscription: say --exchange, too")
+        raise UsageError("--key and --unsubscribe apply only to a subscription: add --exchange")
     if plan.reply and plan.command is None:
-        raise UsageError("--reply sends what a command prints: say --exec, too")
+        raise UsageError("--reply sends a command's output as the reply: add --exec COMMAND")
     if plan.command is not None and (plan.raw or plan.to is not None):
         raise UsageError("--exec gives messages to a command: --raw and --to don't apply")
     if plan.files is not None and (plan.raw or plan.command is not None):

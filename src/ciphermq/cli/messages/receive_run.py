@@ -137,9 +137,11 @@ def _print_guarantee(plan: ReceivePlan) -> None:
     if not sys.stderr.isatty():
         return
     if plan.command is not None:
-        print("at least once: a crash can run the command again for a message", file=sys.stderr)
+        print(
+            "at least once: a crash can make the command run twice for a message", file=sys.stderr
+        )
     elif plan.inbox is None:
-        print("at least once: --inbox drops duplicates", file=sys.stderr)
+        print("at least once: use --inbox FILE to drop duplicate messages", file=sys.stderr)
 
 
 @contextmanager

@@ -30,7 +30,9 @@ def run(
     target: Annotated[
         str,
         typer.Argument(
-            metavar="MODULE:NAME", help="The module, and its Service: by default `service`."
+            metavar="MODULE:NAME",
+            help="The module to import, and the name of the Service in it. NAME defaults to "
+            "`service`.",
         ),
     ],
     *,
@@ -43,15 +45,16 @@ def run(
         typer.Option(
             "--database",
             metavar="DATABASE",
-            help="A SQLite file or PostgreSQL's address, in place of the service's own.",
+            help="Use this SQLite file or PostgreSQL address instead of the service's database.",
         ),
     ] = None,
 ) -> None:
     """Run a service's handlers and its relay until SIGTERM.
 
-    It waits for the database and for the broker. It logs to standard error, with the application's
-    own log from level INFO, unless the application sets up logging. It exits if it meets an error
-    that waiting can't fix, or if a handler hangs. Without --identity, it uses the service's own.
+    The command waits while the database or the broker is unavailable. It exits on an error that
+    waiting can't fix, or if a handler hangs. Unless the application sets up logging, the log goes
+    to standard error, and includes the application's records from level INFO. Without --identity,
+    the command uses the service's own identity.
     """
     with running_application():
         run_service(load_service(target), access, database, http)

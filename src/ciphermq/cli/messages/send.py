@@ -30,7 +30,7 @@ def send(
     access: ConnectionOptions,
     to: Annotated[
         str,
-        typer.Argument(metavar="TO", help="The receiver: a client, or several with commas."),
+        typer.Argument(metavar="TO", help="The receiver's name. Separate several with commas."),
     ],
     file: Annotated[
         str, typer.Argument(metavar="FILE", help="What to send; - is standard input.")
@@ -39,8 +39,8 @@ def send(
         bool,
         typer.Option(
             "--whole",
-            help="Send everything as one message of any size, not each line. After a crash the "
-            "same command resumes a large file.",
+            help="Send the whole input as one message of any size, instead of one message for each "
+            "line. After a crash, the same command resumes a large file.",
         ),
     ] = False,
     queue: Annotated[
@@ -55,7 +55,7 @@ def send(
             "--header",
             "-H",
             metavar="NAME=VALUE",
-            help="A header, which is sealed too; repeat it for more.",
+            help="A header, which is encrypted like the payload; repeat it for more.",
         ),
     ] = None,
     content_type: Annotated[
@@ -66,7 +66,7 @@ def send(
         typer.Option(
             parser=DurationParser(min=0.001, forever=True),
             metavar="DURATION",
-            help="How long to try to deliver it.  [default: for ever]",
+            help="How long until an undelivered message expires.  [default: for ever]",
         ),
     ] = None,
     delay: Annotated[
@@ -74,7 +74,7 @@ def send(
         typer.Option(
             parser=DurationParser(),
             metavar="DURATION",
-            help="Have the broker deliver it after this delay: 90 (seconds), 5m, 1h30m, 2d.",
+            help="Deliver the messages after this delay: 90 (seconds), 5m, 1h30m, 2d.",
             show_default=False,
         ),
     ] = None,
@@ -83,8 +83,8 @@ def send(
         typer.Option(
             parser=TimeParser(),
             metavar="TIME",
-            help="Have the broker deliver it then: 2027-01-01T08:00 is local time, with Z it is "
-            "UTC.",
+            help="Deliver the messages at this time, such as 2027-01-01T08:00. That is local time; "
+            "append Z for UTC.",
             show_default=False,
         ),
     ] = None,
@@ -117,13 +117,13 @@ def send(
         typer.Option(
             parser=DurationParser(min=0.1, forever=True),
             metavar="DURATION",
-            help="Longest wait for a confirmation.",
+            help="How long to wait for the broker to confirm a message.",
         ),
     ] = _CONFIRM_TIMEOUT,
     wait_for_broker: BrokerWaitOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Seal each line for its receivers, send it, and wait until the broker has it on disk.
+    """Encrypt, sign and send each line, and wait until the broker has stored it on disk.
 
     Lines keep their line ends, so `receive --raw` gives the same file. If the broker can't be
     reached, the command waits for as long as --confirm-timeout. A client of CipherMQ 1.x, whose
@@ -206,7 +206,7 @@ def _show(run: DirectRun, seconds: float, *, as_json: bool) -> None:
     if run.confirmed > 1:  # a large file would have "0/s"
         said += f" ({rate:,.0f}/s)"
     if before:
-        said += f"; sent before, of this input: {before}"
+        said += f"; an earlier run had sent {before} more from this input"
     fields = {
         "messages": run.total,
         "confirmed": run.confirmed,
@@ -222,8 +222,8 @@ def parse_headers(given: list[str]) -> dict[str, str]:
     for text in given:
         name, equals, value = text.partition("=")
         if not name or not equals:
-            raise UsageError(f"--header {text!r}: NAME=VALUE was expected")
+            raise UsageError(f"--header {text!r}: write the header as NAME=VALUE")
         if name in headers:
-            raise UsageError(f"--header {name!r} is there twice: a message has each name once")
+            raise UsageError(f"--header {name!r} is given twice: give each header only once")
         headers[name] = value
     return headers

@@ -221,7 +221,7 @@ class SendRun:
         if not position.begun:
             return [whole]
         if whole:
-            raise position.other(self._source, "it has grown, and is another message now")
+            raise position.other(self._source, "it has grown since it was sent as one message")
         return []
 
     def _add(self, outbox: Outbox, payloads: Sequence[bytes]) -> None:

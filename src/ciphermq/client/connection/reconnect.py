@@ -212,7 +212,7 @@ class ReconnectingConnection:
                 delay = self._backoff.next()
                 if not is_unreachable(error) or self._loop.time() + delay > deadline:
                     raise
-                _log.info("no connection yet", url=self.url, error=str(error))
+                _log.info("can't reach the broker yet: retrying", url=self.url, error=str(error))
                 await asyncio.sleep(delay)
         await anext(self._loop_end)
         self._start_reconnect_task()

@@ -417,7 +417,8 @@ class IdentityDirectory:
             return None
         return (
             f"{self.state} has no sealing keys. If `ciphermq identity mount --state DIR` has moved "
-            f"them, set {STATE_VARIABLE} to that DIR; delete a copy that no longer runs"
+            f"them, set {STATE_VARIABLE} to that DIR. If no program uses this copy of the "
+            "identity any more, delete the copy"
         )
 
     def state_warning(self) -> str | None:

@@ -143,7 +143,7 @@ class AccessReloader(Reloader):
         self._refused = reason
         self.counters.add("access_reloads_failed")
         _log.error(
-            "the new configuration was not taken over, the former access rules still count",
+            "the new configuration was refused, so the former access rules still apply",
             reason=reason,
         )
         self._audit.note("new access rules refused", reason=reason)
@@ -156,7 +156,10 @@ class AccessReloader(Reloader):
             if name != _SECTION and getattr(new, name) != getattr(before, name)
         ]
         if others:
-            _log.warning("these sections count from the next start on", sections=", ".join(others))
+            _log.warning(
+                "restart the broker to apply the changes in these sections",
+                sections=", ".join(others),
+            )
         if new.access == before.access:
             return False
         if wider := list(islice(widenings(before.access, new.access), _CHANGES_LOGGED)):
@@ -166,7 +169,7 @@ class AccessReloader(Reloader):
         self.counters.add("access_reloads")
         self._audit.note("new access rules", **describe(new.access))
         _log.info(
-            "new access rules count from now on",
+            "the new access rules now apply",
             rules=len(new.access.rules),
             administrators=len(new.access.administrators),
             default_exchange=new.access.default_exchange,

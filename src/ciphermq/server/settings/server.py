@@ -293,13 +293,15 @@ class HttpSection(Section):
     )
     names: bool = Field(
         default=True,
-        description="true or false: metrics name queues, and every user of this machine may read "
-        "the page, which names clients too; with false it takes a login",
+        description="true or false: show the names of queues and clients without a login. With "
+        "true, the metrics include those names, and every user of this machine can read the web "
+        "page. With false, the metrics omit the names, and the page requires a login",
     )
     hosts: HostNames = Field(
         default=(),
-        description="a list of names that browsers may ask by, besides localhost, this machine's "
-        'own and addresses, such as ["queue.example.org"]; other names may be a hostile site\'s',
+        description="a list of further host names that browsers may use to reach the broker, such "
+        'as ["queue.example.org"]. IP addresses, localhost and this machine\'s own name always '
+        "work. Other names are refused, because a hostile site could point its name at the broker",
     )
 
 
@@ -332,8 +334,9 @@ class V1Section(Section):
 
     enabled: bool = Field(
         default=False,
-        description="true or false: the text protocol of 1.x on the same port; its clients are "
-        "recognised since they offer no protocol in TLS",
+        description="true or false: also accept clients of CipherMQ 1.x, which use its text "
+        "protocol, on the same port. The broker recognises these clients because they offer no "
+        "protocol in the TLS handshake (ALPN)",
     )
     tls_1_2: bool = Field(
         default=False,

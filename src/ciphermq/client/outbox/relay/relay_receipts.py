@@ -151,7 +151,7 @@ class ReceiptTracker:
         if lost:
             self._declared = False
             self._overdue.clear()  # the next review must find all routes
-            _log.warning("the broker has another store: messages without a receipt are sent again")
+            _log.warning("the broker has lost its data: resending all messages without a receipt")
         return lost
 
     async def _retry_holding(self) -> None:

@@ -208,7 +208,8 @@ class PayloadCache:
                 # The batch was copied meanwhile, and its old segment deleted: read the copy.
                 self.read(batch, callback)
             else:
-                callback(PayloadDamaged(f"{result}, but this batch was not"))
+                lost = f"{result}, but this batch was not copied, so its payload is lost"
+                callback(PayloadDamaged(lost))
 
     def _cancel_job(self, job: list[tuple[StoredBatch, Callback]]) -> None:
         for _, callback in job:
