@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
+import wrapt
 from django.db import transaction
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
@@ -184,6 +185,28 @@ def test_rows_are_read_ahead_only_for_a_write_and_an_error_keeps_its_place(file)
         assert [row[0] for row in reader.fetchmany(2)] == [0, 1]
         with pytest.raises(db.Database.Error.__base__, match="user-defined function"):
             reader.fetchall()
+
+
+class MonitoredConnection(wrapt.ObjectProxy):
+    """The proxy that a monitoring agent puts around a connection and its cursors."""
+
+    def cursor(self):
+        return wrapt.ObjectProxy(self.__wrapped__.cursor())
+
+
+def test_a_monitored_cursor_is_read_as_without_a_service(file):
+    run(file, "PRAGMA journal_mode = WAL")
+    url = f"sqlite:///{file}"
+    engine = create_engine(url, creator=lambda: MonitoredConnection(sqlite3.connect(file)))
+    Service("billing", database=engine)
+    with engine.connect() as db:
+        assert db.scalar(text("SELECT count(*) FROM notes")) == ROWS
+        for number in db.scalars(text("SELECT number FROM notes")):
+            write_as_the_relay(file)
+            db.execute(text(f"INSERT INTO copies VALUES ({number})"))
+            db.commit()
+    engine.dispose()
+    assert run(file, "SELECT number FROM copies") == list(range(ROWS))
 
 
 COMMAND = """

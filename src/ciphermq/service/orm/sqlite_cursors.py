@@ -21,17 +21,22 @@ _INFO_KEY: Final = "ciphermq_cursors"
 
 
 class ReadAheadCursor:
-    """Stands in for a cursor of `sqlite3`, and can read the rest of its rows ahead."""
+    """Stands in for a cursor of `sqlite3`, and can read the rest of its rows ahead.
+
+    A monitoring agent may have put a proxy around the cursor, and such a proxy is no iterator. So
+    this class never calls `next` on the cursor itself.
+    """
 
     __slots__ = ("__weakref__", "_cursor", "_rows")
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
         self._cursor = cursor
-        self._rows: Iterator[Any] = cursor
+        self._rows: Iterator[Any] | None = None
+        """The rows that were read ahead, or None while SQLite still has them."""
 
     def read_ahead(self) -> None:
         """End the query in SQLite. An error waits until the application has reached its row."""
-        if self._rows is not self._cursor:
+        if self._rows is not None:
             return
         rows: deque[Any] = deque()
         try:
@@ -43,34 +48,36 @@ class ReadAheadCursor:
 
     def execute(self, *arguments: Any) -> Self:
         """Run another statement, as `sqlite3.Cursor.execute` does."""
-        self._rows = self._cursor
+        self._rows = None
         self._cursor.execute(*arguments)
         return self
 
     def fetchone(self) -> Any:
         """Return the next row, or None after the last."""
-        return next(self._rows, None)
+        return self._cursor.fetchone() if self._rows is None else next(self._rows, None)
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
         """Return up to `size` rows."""
-        if self._rows is self._cursor:
-            return self._cursor.fetchmany(self._cursor.arraysize if size is None else size)
-        return list(islice(self._rows, self._cursor.arraysize if size is None else size))
+        if size is None:
+            size = self._cursor.arraysize
+        if self._rows is None:
+            return self._cursor.fetchmany(size)
+        return list(islice(self._rows, size))
 
     def fetchall(self) -> list[Any]:
         """Return the remaining rows."""
-        return list(self._rows)
+        return self._cursor.fetchall() if self._rows is None else list(self._rows)
 
     def close(self) -> None:
         """Close the cursor, and drop the rows that were read ahead."""
-        self._rows = self._cursor
+        self._rows = None
         self._cursor.close()
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Any:
-        return next(self._rows)
+        return next(iter(self._cursor) if self._rows is None else self._rows)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cursor, name)
