@@ -228,7 +228,10 @@ class ClientContext:
         return connection
 
     def _check_certificate(self) -> None:
-        """Raise as `Identity.check` does, except for a CRL that the broker's CRL may replace."""
+        """Raise as `Identity.check` does, but ignore a `ClockWrong` that only a CRL causes.
+
+        The broker may have a CRL that replaces that one.
+        """
         try:
             self.identity.check(now_ms())
         except ClockWrong:

@@ -184,7 +184,7 @@ class SqliteStore:
         """Take the write lock in the application's transaction, with a write that changes nothing.
 
         After a plain ``BEGIN``, SQLite waits for the lock only if the first statement writes. If we
-        ran a query first, a later write would fail at once when the lock is taken.
+        ran a query first, a later write would fail at once if another connection has the lock.
         """
         table = f"ciphermq_{self._name}_schema"
         with self._explained(f"the {self._name} can't be written"):

@@ -76,7 +76,7 @@ LOCK: Final = ".lock"
 _FIRST_KEYS: Final = ("name", "url", "server_name", "suite")
 
 MAX_RETENTION_DAYS: Final = 1000  # limit
-"""The longest retention of a rotation schedule, in days. A group's record must have room for one
+"""The longest retention of a rotation schedule, in days. A group's record must be able to hold one
 former key for each day.
 """
 

@@ -456,7 +456,7 @@ class _Upload:
     def _done(self, number: int, size: int, error: BaseException | None) -> None:
         self._flying.pop(number, None)
         if isinstance(error, ResourceLimit):
-            # Only a stream gets here, because its size could not be checked in advance.
+            # A stream's size can't be checked in advance, so the broker may refuse a chunk.
             error = BatchTooLarge(str(error))
         if error is not None:
             self._error = self._error or error

@@ -62,7 +62,7 @@ class PublishStream:
         """The total size of the unconfirmed batches."""
 
     def reserve(self) -> Self:
-        """Return an async context manager that waits until the window has room for one more batch.
+        """Return an async context manager that waits until the window can take one more batch.
 
         Inside its block, no other caller seals or sends on this stream.
         """

@@ -266,7 +266,7 @@ class BlockingAdministration:
     def peek(self, queue: str, batches: int = 10) -> list[dict[str, Any]]:
         """Describe the oldest batches of a queue, without opening or removing them.
 
-        These values come from the sender and the broker, and are not verified here:
+        The sender and the broker supply these values, which only a receiver could verify:
 
         - `batch_id` (16 bytes), `sender`, `receivers`, `exchange`, `routing_key`
         - `messages`: how many of the batch's `count` are in the queue; `bitmap`: which ones

@@ -161,9 +161,9 @@ class Client(BlockingAdministration):
                 route.
             max_size: The largest payload to accept, in bytes. None accepts any size.
             whole_stream: Whether all of the queue's messages come to this receiver, or to those
-                that share its Inbox, so that a missing number is a gap. True reports gaps even if
-                the broker says that the messages went elsewhere. False reports no gaps. None
-                reports gaps unless the broker says so.
+                that share its Inbox, so that a missing number is a gap. True reports every gap, and
+                False reports none. None reports a gap unless the broker says that other receivers
+                took messages, or that the queue lets messages expire.
             on_gap: A function that is called with each `MessageGap`, which is also logged. It runs
                 inside a call that asks the receiver for a message or closes it, and that call
                 raises the function's exceptions.

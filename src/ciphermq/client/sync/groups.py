@@ -21,8 +21,8 @@ class Groups:
     `version`, `not_before_ms` and `not_after_ms`.
 
     A change takes effect once its record is signed, even if the call then fails or is cancelled.
-    The client sends such a record again within an hour and at its next start. Repeat the call so
-    that senders learn of the change at once.
+    The client sends such a record again within an hour and at its next connection. Repeat the call
+    so that senders learn of the change at once.
     """
 
     def __init__(self, loop: Loop, own: groups.Groups) -> None:
