@@ -94,7 +94,7 @@ class Client(Administration):
         context.on_settled = self._receipts.note
         context.ack_gate = self._receipts.ack_gate
         self._v1: V1Peers | None = None
-        self.groups = self._made(Groups(context, self._key_cache.discard))
+        self.groups = self._keep_open_for(Groups(context, self._key_cache.discard))
         """Creates and changes the groups that this client owns."""
         # Background tasks must not refer to this client, or it would never be garbage-collected. So
         # they get their own `Groups` and a weak proxy.
@@ -116,7 +116,7 @@ class Client(Administration):
             self, partial(_close_dropped, loop, context, self._publisher, self.requests)
         )
 
-    def _made(self, made: T) -> T:
+    def _keep_open_for(self, made: T) -> T:
         """Give `made` a reference to this client, so that the client stays open while it lives."""
         vars(made)["_client"] = self
         return made
@@ -213,14 +213,14 @@ class Client(Administration):
             ),
         )
         self._senders[sender] = None
-        return self._made(sender)
+        return self._keep_open_for(sender)
 
     @property
     def v1(self) -> V1Peers:
         """This client's `V1Peers`, which exchanges keys and messages with 1.x clients."""
         if self._v1 is None:
             make = V1_PEERS.get("v1", needed_by="Client.v1", extension="v1")
-            self._v1 = self._made(make(self._context, self._publisher))
+            self._v1 = self._keep_open_for(make(self._context, self._publisher))
         return self._v1
 
     onex = v1
@@ -368,7 +368,7 @@ class Client(Administration):
             Acceptance.of(routes, senders, max_size),
             exclusive=exclusive,
         )
-        return self._made(source)
+        return self._keep_open_for(source)
 
     async def fetch(
         self,
@@ -483,7 +483,7 @@ class Client(Administration):
             close_timeout=self._context.timeouts.close,
             progress=progress,
         )
-        return self._made(relay)
+        return self._keep_open_for(relay)
 
     async def drain(
         self, outbox: OutboxBase, *, limit: Seconds | None = None, progress: Progress | None = None

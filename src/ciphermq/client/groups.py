@@ -626,10 +626,10 @@ class Groups:
         if {*own_keys}.isdisjoint(their_keys):
             # With no key in common, `theirs` is normally a new group. But a schedule may have
             # deleted the common keys, and an unconfirmed removal must not be lost then.
-            return state.new_key and self._is_outlived(own)
+            return state.new_key and self._may_have_deleted_keys(own)
         return own_keys[0] not in their_keys
 
-    def _is_outlived(self, record: GroupRecord) -> bool:
+    def _may_have_deleted_keys(self, record: GroupRecord) -> bool:
         """Whether the schedule of another copy may have deleted the keys of `record`."""
         return self._schedule is not None and record.not_after_ms < now_ms()
 
@@ -714,7 +714,9 @@ class Groups:
 
     def _held_keys(self, basis: _Basis) -> list[GroupKey]:
         """The keys in the records of `basis`, the present one first."""
-        records = [r for r in basis.records if r is basis.record or not self._is_outlived(r)]
+        records = [
+            r for r in basis.records if r is basis.record or not self._may_have_deleted_keys(r)
+        ]
         return list(dict.fromkeys(key for each in records for key in self._open(each)))
 
     def _next(

@@ -30,12 +30,12 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.keyrecord import KeyRecord
 from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord
 
-_REGISTRATIONS: Final = 8
+_CONFLICT_RETRIES: Final = 8
 """How often registering is retried after a conflict. This allows as many processes to start with
 one identity at the same time.
 """
 
-_HIGHEST_FOLLOWED: Final = MAX_VERSION // 2
+_MAX_PLAUSIBLE_VERSION: Final = MAX_VERSION // 2
 """The highest version at the broker that this client will try to exceed.
 
 Versions are timestamps, so only a thief signs a higher one. Exceeding it could use up this
@@ -92,7 +92,7 @@ class KeyRegistration:
         self._is_wanted = True
         if connection is None:
             return await self._register_key_on_any()
-        for _ in range(_REGISTRATIONS):
+        for _ in range(_CONFLICT_RETRIES):
             # The broker refuses if another process of this identity has just registered a newer
             # record.
             with suppress(PreconditionFailed):
@@ -198,7 +198,7 @@ class KeyRegistration:
         when the certificate key changes.
         """
         identity, said = self._identity, signed.record
-        if not identity.settings.dedicated_issuer or said.version > _HIGHEST_FOLLOWED:
+        if not identity.settings.dedicated_issuer or said.version > _MAX_PLAUSIBLE_VERSION:
             return False
         try:
             signer = identity.verifier.check_signer(signed.chain, said.not_before_ms, now_ms())
@@ -211,7 +211,7 @@ class KeyRegistration:
         """Return `record` if its version exceeds `version`, or else a new record that does."""
         if keyrecord.parse(record).record.version > version:
             return record
-        if version > _HIGHEST_FOLLOWED:
+        if version > _MAX_PLAUSIBLE_VERSION:
             name = self._identity.name
             raise IdentityError(
                 f"the key of {name!r} has signed a key record with a version that no clock gives, "

@@ -172,7 +172,7 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
         )
     holders: set[str] = set()
     listed, answers = await _listing(connection)
-    await _check_shown(authority, connection, run, _certificates(listed, answers))
+    await _check_forgotten(authority, connection, run, _certificates(listed, answers))
     requests = [each for each in listed if not _is_foreign(each, authority)]
     for count, request in enumerate(requests, 1):
         if request not in run.outcomes:
@@ -193,10 +193,10 @@ async def _catch_up(authority: Authority, connection: ShortConnection, run: Rene
     everywhere within hours.
     """
     for der in await broker_crls.fetch_all(connection.request):
-        _take_over(authority, der, run)
+        _adopt_revocations(authority, der, run)
 
 
-def _take_over(authority: Authority, der: bytes, run: RenewalRun) -> None:
+def _adopt_revocations(authority: Authority, der: bytes, run: RenewalRun) -> None:
     try:
         found = RevocationList(der, [authority.certificate])
     except RevocationListStale:
@@ -211,7 +211,7 @@ def _take_over(authority: Authority, der: bytes, run: RenewalRun) -> None:
         )
 
 
-async def _check_shown(
+async def _check_forgotten(
     authority: Authority,
     connection: ShortConnection,
     run: RenewalRun,

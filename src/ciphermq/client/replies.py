@@ -120,8 +120,8 @@ class Requests:
         self.queue = ids.reply_queue(context.name, self._token)
         self._numbers = itertools.count(1)
         self._open: dict[str, _Request] = {}
-        self._beginning = asyncio.Lock()
-        self._taking: asyncio.Task[None] | None = None
+        self._start_lock = asyncio.Lock()
+        self._receive_task: asyncio.Task[None] | None = None
         self._replies: Receiver | None = None
         self._transient = TransientRequests()
         context.connection.add_listener(self._transient)
@@ -148,8 +148,12 @@ class Requests:
         sent: asyncio.Future[str] = loop.create_future()
         try:
             async with asyncio.timeout(limit):
-                if self._taking is None or self._taking.done() or self._beginning.locked():
-                    await self._begin_to_take()
+                if (
+                    self._receive_task is None
+                    or self._receive_task.done()
+                    or self._start_lock.locked()
+                ):
+                    await self._start_receiving()
                 on = None if durable else await self._transient_connection(payload)
                 number = f"{self._token}.{'0' if on else ''}{next(self._numbers)}"
                 self._open[number] = request
@@ -281,14 +285,14 @@ class Requests:
 
     # --- the reply queue ------------------------------------------------------------------------
 
-    async def _begin_to_take(self) -> None:
-        async with self._beginning:
-            if self._taking is None or self._taking.done():
+    async def _start_receiving(self) -> None:
+        async with self._start_lock:
+            if self._receive_task is None or self._receive_task.done():
                 await self._context.be_registered()  # a reply is sealed to the registered key
-                unused = await self._declare(reuse=self._taking is None)
+                unused = await self._declare(reuse=self._receive_task is None)
                 if unused is not None:
                     self._reuse(unused)
-                self._taking = taking = asyncio.get_running_loop().create_task(
+                self._receive_task = taking = asyncio.get_running_loop().create_task(
                     self._take(), name="ciphermq replies"
                 )
                 # Wait until a reused queue has its consumer. Before that, any server may delete the
@@ -319,7 +323,7 @@ class Requests:
         try:
             while True:
                 try:
-                    await self._take_all()
+                    await self._receive_replies()
                 except NotFound:
                     await self._declare()
                 else:
@@ -327,13 +331,13 @@ class Requests:
         except Exception as error:  # noqa: BLE001 - whatever it is, waiting callers must get it
             self._fail(error)
 
-    async def _take_all(self) -> None:
+    async def _receive_replies(self) -> None:
         async with self._receiver(self.queue) as replies:
             self._replies = replies
             replies.skip_payloads(self._is_unwanted)
             async for batch in replies.batches():
                 for message in batch:
-                    await self._take_one(message)
+                    await self._handle_reply(message)
 
     def _is_unwanted(self, arrival: UnsealedBatch) -> bool:
         """Return whether a large payload should be skipped because it can't be a valid reply.
@@ -352,7 +356,7 @@ class Requests:
             return False
         return manifest is not None and manifest.size > limits.PAYLOAD_IN_MEMORY
 
-    async def _take_one(self, message: Message) -> None:
+    async def _handle_reply(self, message: Message) -> None:
         request = self._open.get(message.headers.get(REPLY_HEADER, ""))
         counts = request is not None and await self._counts(message, request.to)
         if request is None or request.reply.done():
@@ -387,10 +391,10 @@ class Requests:
 
         Waits at most `limit` seconds for the broker.
         """
-        if self._taking is None:
+        if self._receive_task is None:
             return
-        self._taking.cancel()
-        await asyncio.gather(self._taking, return_exceptions=True)
+        self._receive_task.cancel()
+        await asyncio.gather(self._receive_task, return_exceptions=True)
         self._fail(ConnectionLost("the client was closed before the reply came"))
         # Don't offer the queue for reuse after a lost connection, because another server may still
         # deliver to that connection's consumer.

@@ -117,7 +117,7 @@ class SqliteStore:
                 f"the connection to {self.place} always has a transaction open (autocommit=False), "
                 f"so the {self._name} can't begin one: open it without that argument"
             )
-        if self._busy():
+        if self._in_transaction():
             raise UsageError(
                 f"{self.place} is in the middle of another transaction: commit it first, and make "
                 f"your own writes inside the {self._name}'s"
@@ -127,11 +127,11 @@ class SqliteStore:
             connection.execute("SAVEPOINT ciphermq")
         try:
             yield connection
-            self._check_whole()
+            self._check_still_open()
             with self._explained(f"the {self._name} can't be written"):
                 connection.execute("COMMIT")
         except BaseException:
-            if self._busy():
+            if self._in_transaction():
                 connection.execute("ROLLBACK")
             raise
 
@@ -148,7 +148,7 @@ class SqliteStore:
         else:
             _begin(connection)
 
-    def _check_whole(self) -> None:
+    def _check_still_open(self) -> None:
         """Raise `UsageError` if the block has ended our transaction, which drops our savepoint."""
         try:
             self.connection.execute("RELEASE ciphermq")
@@ -166,10 +166,10 @@ class SqliteStore:
         ``with connection:`` begins no transaction in that mode, so the application's earlier writes
         in such a block are already committed.
         """
-        if self._busy():
+        if self._in_transaction():
             self._take_write_lock()
             yield self.connection
-        elif not self._owned and _begins_nothing(self.connection):
+        elif not self._owned and _autocommits_writes(self.connection):
             raise UsageError(
                 f"no transaction is open in {self.place}, and its connection begins none by "
                 "itself (isolation_level=None or autocommit=True), not even for `with "
@@ -195,7 +195,7 @@ class SqliteStore:
                     raise
                 self.connection.execute(_VERSION_TABLE.format(table))
 
-    def _busy(self) -> bool:
+    def _in_transaction(self) -> bool:
         return self.connection.in_transaction
 
     def ask(self, query: str, values: Values = ()) -> list[tuple[Any, ...]]:
@@ -246,7 +246,7 @@ class SqliteStore:
 
     def _migrate(self, schema: Sequence[str], *, joins: bool) -> None:
         table = f"ciphermq_{self._name}_schema"
-        if joins and self._busy():
+        if joins and self._in_transaction():
             self._take_write_lock()
         if self._has_table(table) and self._version(table) == len(schema):
             return
@@ -322,7 +322,7 @@ def begin_as_a_write_would(connection: sqlite3.Connection) -> bool:
 
 def write_would_begin(connection: sqlite3.Connection) -> bool:
     """Return whether Python's driver would send ``BEGIN`` before the connection's next write."""
-    return not connection.in_transaction and not _begins_nothing(connection)
+    return not connection.in_transaction and not _autocommits_writes(connection)
 
 
 def _check_place(where: object, name: str) -> None:
@@ -352,7 +352,7 @@ def _autocommit(connection: sqlite3.Connection) -> bool | None:
     return mode if isinstance(mode, bool) else None
 
 
-def _begins_nothing(connection: sqlite3.Connection) -> bool:
+def _autocommits_writes(connection: sqlite3.Connection) -> bool:
     """Return whether the connection autocommits, so that only ``BEGIN`` starts a transaction."""
     mode = _autocommit(connection)
     return connection.isolation_level is None if mode is None else mode

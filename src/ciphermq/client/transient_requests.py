@@ -19,7 +19,7 @@ from ciphermq.errors import CipherMQError, ConnectionLost, MessageDropped, NoCon
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.cmq2.frames import Dropped
 
-_EARLY: Final = 4 * limits.MAX_BATCH_MESSAGES
+_MAX_EARLY_NOTICES: Final = 4 * limits.MAX_BATCH_MESSAGES
 """The most DROPPED notices to keep for requests whose confirmation has not been processed yet. The
 limit is needed because a hostile broker can invent any number of notices.
 """
@@ -85,7 +85,7 @@ class TransientRequests:
                 request.fail(kind(reason))
                 continue
             self._early[message_id] = kind(reason)
-            if len(self._early) > _EARLY:
+            if len(self._early) > _MAX_EARLY_NOTICES:
                 del self._early[next(iter(self._early))]
 
     # --- reconnect.ConnectionListener -----------------------------------------------------------

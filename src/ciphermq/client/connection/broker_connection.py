@@ -191,14 +191,14 @@ class BrokerConnection:
         if self._error is not None:
             transport.close()
             raise self._error
-        transport.owed = self._owed
+        transport.owed = self._awaits_answer
         self._read_clock(self._corrected_ms or self.hello.now_ms or now_ms())
 
     def _read_clock(self, broker_ms: int) -> None:
         self.skew_ms = broker_ms - now_ms()
         self.clock = RemoteClock(broker_ms, f"the broker's ({self.peer})")
 
-    def _owed(self) -> bool:
+    def _awaits_answer(self) -> bool:
         if self._requests or not self.settled:
             return True
         return self.publisher is not None and not self.publisher.settled(self)
@@ -268,12 +268,12 @@ class BrokerConnection:
         try:
             await self._in_time(asyncio.shield(answer), frames.Consume)
         except BaseException:
-            answer.add_done_callback(self._started_for_nobody)
+            answer.add_done_callback(self._cancel_unwanted_consumer)
             raise
         finally:
             self._consuming.pop(number, None)
 
-    def _started_for_nobody(self, answer: asyncio.Future[int]) -> None:
+    def _cancel_unwanted_consumer(self, answer: asyncio.Future[int]) -> None:
         if answer.exception() is None:
             self._cancel_without_waiting(answer.result())
 

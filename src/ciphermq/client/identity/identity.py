@@ -256,7 +256,7 @@ class Identity:
             self._outdated = on_disk
         return changed
 
-    def _whom_it_believes(self) -> tuple[tuple[bytes, ...], set[bytes]]:
+    def _trust_on_disk(self) -> tuple[tuple[bytes, ...], set[bytes]]:
         """The CAs and CRLs on disk."""
         return files.read_ca_certificates(self.path), set(self.crl_ders)
 
@@ -295,10 +295,10 @@ class Identity:
         self.directory.copy_mounted_crls()
         self.directory.store_due_crls()
         lists = {crl.der for crl in self.verifier.revocation_lists}
-        if (on_disk := self._whom_it_believes()) not in ((self.ca_ders, lists), self._outdated):
+        if (on_disk := self._trust_on_disk()) not in ((self.ca_ders, lists), self._outdated):
             # Read again under the lock, which is also held while a CRL is being installed.
             with self.directory.locked_for_reading():
-                authorities, _ = on_disk = self._whom_it_believes()
+                authorities, _ = on_disk = self._trust_on_disk()
                 verifier = self._new_verifier(authorities)
                 # Some of the CRLs in use may never have been stored, so we carry them over.
                 verifier.merge((), clock.now_ms(), used=self.verifier.revocation_lists)
@@ -441,7 +441,7 @@ class Identity:
             return self.keys.record(self.signer, self.name, now_ms, self._record_end(now_ms))
         except IdentityError as error:
             last = self.keys.last_record() if self.directory.mounted else None
-            if last is None or not self._still_serves(last, now_ms):
+            if last is None or not self._is_still_valid(last, now_ms):
                 raise
             _log.error("the key record can't be renewed: the last one stays", error=str(error))
             return last
@@ -456,7 +456,7 @@ class Identity:
         if keys is not None and self.directory.mounted and not self.settings.dedicated_issuer:
             keys.check_new_seed(self.certificate)
 
-    def _still_serves(self, record: bytes, now_ms: int) -> bool:
+    def _is_still_valid(self, record: bytes, now_ms: int) -> bool:
         """Return whether `record` is valid, and matches the current sealing and certificate
         keys.
         """
@@ -588,7 +588,7 @@ class Identity:
             if der not in merged.ders or der in aside:
                 return False
         if newer:
-            self._outdated = self._whom_it_believes()
+            self._outdated = self._trust_on_disk()
         with self.directory.locked():
             # `refresh` may have replaced the verifier meanwhile, so we merge the CRL again.
             self.verifier.merge((), clock.now_ms(), used=[merged])

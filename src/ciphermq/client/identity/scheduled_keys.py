@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
-_MOST_DAYS: Final = limits.CA_LIFETIME // limits.DAY
+_MAX_DERIVED_DAYS: Final = limits.CA_LIFETIME // limits.DAY
 """The most days for which keys are derived from one seed. A clock that asks for more is wrong, and
 following it would keep the process busy for minutes.
 """
@@ -55,7 +55,7 @@ _DAYS_AHEAD: Final = 400
 """How many days ahead to search for a registered key. A copy of the identity whose clock was a year
 ahead may have deleted all earlier keys.
 """
-_LATE_MS: Final = 2 * 3_600_000
+_RECORD_GRACE_MS: Final = 2 * 3_600_000
 """Extra lifetime for a key record, because a client notices a new period only at its next hourly
 check.
 """
@@ -98,7 +98,7 @@ class ScheduledKeys(SealingKeys):
         self._in_files: dict[bytes, None] = {}
         self._file_days: list[int] = []
         """For each former key file, the day until which senders have sealed to it."""
-        self._walked: tuple[tuple[HeldSeed, ...], int, int] | None = None
+        self._last_derivation: tuple[tuple[HeldSeed, ...], int, int] | None = None
         """The seeds, the last day and the step of the last `_derive`."""
         sealing = directory.state / files.SEALING
         if not (sealing / SEEDS).exists():
@@ -133,11 +133,13 @@ class ScheduledKeys(SealingKeys):
         today = clock.now_ms() // DAY_MS
         days = range(today, today + _DAYS_AHEAD)
         if made_ms is not None:
-            last = min(made_ms // DAY_MS + 1, today + _MOST_DAYS)
+            last = min(made_ms // DAY_MS + 1, today + _MAX_DERIVED_DAYS)
             days = range(max(today, last - self.schedule.record_days - 2), last + 1)
         for seed, seed_ms in self._seeds.held:
             later = seed
-            for day in days if fips.allows(seed.suite) and today < seed.day + _MOST_DAYS else ():
+            for day in (
+                days if fips.allows(seed.suite) and today < seed.day + _MAX_DERIVED_DAYS else ()
+            ):
                 later = later.advanced_to(day)
                 if later.opener().key_id == key_id:
                     self._key_of(later, seed_ms)
@@ -151,13 +153,13 @@ class ScheduledKeys(SealingKeys):
         self._in_files |= dict.fromkeys(self._load_files())
         self._seeds = seeds = read_seeds(self.directory, self._secret)
         present = seeds.held[-1].seed
-        today = min(clock.now_ms() // DAY_MS, present.day + _MOST_DAYS)
+        today = min(clock.now_ms() // DAY_MS, present.day + _MAX_DERIVED_DAYS)
         # Derive tomorrow's key too, because around midnight the clock of another copy of the
         # identity may be a few minutes ahead.
-        if self._walked not in ((seeds.held, today + 1, step), (seeds.held, today + 1, 1)):
+        if self._last_derivation not in ((seeds.held, today + 1, step), (seeds.held, today + 1, 1)):
             for held in seeds.held:
                 self._derive(held, today + 1, step)
-            self._walked = seeds.held, today + 1, step
+            self._last_derivation = seeds.held, today + 1, step
         self._forget_deleted(seeds.held)
         self._read_file_days()
         try:
@@ -222,7 +224,7 @@ class ScheduledKeys(SealingKeys):
             # A full disk must not stop receivers when a new period begins. They can still derive
             # every key, so we keep the last record while it is valid.
             last = self.last_record()
-            if last is None or not self._still_serves(keyrecord.parse(last).record, now_ms):
+            if last is None or not self._is_still_valid(keyrecord.parse(last).record, now_ms):
                 raise
             _log.error("the sealing key can't be rotated: the last record stays", error=str(error))
             return last
@@ -230,7 +232,7 @@ class ScheduledKeys(SealingKeys):
         self._read_file_days()
         return record
 
-    def _still_serves(self, record: KeyRecord, now_ms: int) -> bool:
+    def _is_still_valid(self, record: KeyRecord, now_ms: int) -> bool:
         key = self._find(record.key_id)
         is_present_seeds = key is not None and key.made_ms == self._seeds.held[-1].made_ms
         return is_present_seeds and record.not_before_ms <= now_ms <= record.not_after_ms
@@ -246,7 +248,7 @@ class ScheduledKeys(SealingKeys):
         return max(now_ms + 1, min(not_after_ms, end_ms))
 
     def _end_of(self, day: int) -> int:
-        return (day + self.schedule.record_days) * DAY_MS + _LATE_MS
+        return (day + self.schedule.record_days) * DAY_MS + _RECORD_GRACE_MS
 
     def _note_end(self, state: SealingKeysState, not_after_ms: int) -> None:
         """Do nothing: expiry times are tracked for key files, and a derived key has no file."""

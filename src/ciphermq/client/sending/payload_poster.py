@@ -31,7 +31,7 @@ class PayloadPoster:
         """Send with `payloads`, and publish the manifests in order on `manifest_stream`."""
         self._payloads = payloads
         self._manifest_stream = manifest_stream
-        self._under_way: dict[asyncio.Task[str], int] = {}
+        self._in_flight: dict[asyncio.Task[str], int] = {}
         """The payloads that are being sent, in order, with their sizes."""
         self._lock = asyncio.Lock()
         self._ended = asyncio.Event()
@@ -43,8 +43,8 @@ class PayloadPoster:
         its own timeout.
         """
         async with self._lock:
-            while self._under_way:
-                if sum(self._under_way.values()) + size <= PAYLOADS_AT_ONCE:
+            while self._in_flight:
+                if sum(self._in_flight.values()) + size <= PAYLOADS_AT_ONCE:
                     break
                 self._ended.clear()
                 await self._ended.wait()
@@ -59,14 +59,14 @@ class PayloadPoster:
                 self._manifest_stream,
                 None,
                 due_ms,
-                after=list(self._under_way),
+                after=list(self._in_flight),
             ),
             name="ciphermq payload",
         )
-        self._under_way[sending] = len(message.payload)
+        self._in_flight[sending] = len(message.payload)
         sending.add_done_callback(self._on_end)
         return sending
 
     def _on_end(self, sending: asyncio.Task[str]) -> None:
-        del self._under_way[sending]
+        del self._in_flight[sending]
         self._ended.set()

@@ -48,11 +48,11 @@ from ciphermq.protocol.message import OutgoingMessage
 ByteProgress = Callable[[int, int | None], object]
 """Called with the number of bytes confirmed so far, and the total size or None if unknown."""
 
-_CHANGES: Final = 3
+_MAX_CHANGES: Final = 3
 """How many attempts to make at sending a file that changes while it is sent."""
 _PAUSE: Final = 0.5
 """Seconds before a request is sent again."""
-_CLEANING: Final = 2.0
+_DISCARD_TIMEOUT: Final = 2.0
 """Seconds for deleting the chunks of a payload that is abandoned."""
 
 _log = get_logger("client")
@@ -106,7 +106,7 @@ class PayloadSender:
         much that it needs no chunks.
         """
         route = self._route
-        for _ in range(_CHANGES):
+        for _ in range(_MAX_CHANGES):
             await self._check_all(content, message, ttl)
             record, useless = await in_thread(
                 open_record,
@@ -136,7 +136,7 @@ class PayloadSender:
             finally:
                 record.close(done=done)
         raise UsageError(
-            f"{content.path} has changed {_CHANGES} times while it was sent: send a copy of it"
+            f"{content.path} has changed {_MAX_CHANGES} times while it was sent: send a copy of it"
         )
 
     async def send(
@@ -289,7 +289,7 @@ class PayloadSender:
         queue = naming.queue_of(self._context.name, payload)
         if self._context.connection.current is not None:
             with suppress(CipherMQError):
-                await self._context.request(frames.Delete, limit=_CLEANING, queue=queue)
+                await self._context.request(frames.Delete, limit=_DISCARD_TIMEOUT, queue=queue)
 
     # --- sealing ------------------------------------------------------------------------------
 
@@ -377,15 +377,15 @@ class _Upload:
         self._hash = sha256()
         self._read = 0
         self._confirmed = 0
-        self._flying: dict[int, InFlightBatch] = {}
+        self._in_flight: dict[int, InFlightBatch] = {}
         self._error: BaseException | None = None
-        self._wait_longer: Callable[[], None] = lambda: None
+        self._restart_timeout: Callable[[], None] = lambda: None
 
     async def run(self, stored: int, seal: SealChunk) -> PayloadManifest:
         """Send all chunks after the first `stored`, and wait until they are confirmed."""
         try:
             async with self._shared_timeout.wait(lambda: self._stream.unconfirmed > 0) as renew:
-                self._wait_longer = renew
+                self._restart_timeout = renew
                 chunks = await self._send_all(stored, seal)
                 await self._stream.wait_empty()
                 self._check()
@@ -395,7 +395,7 @@ class _Upload:
             )
             raise self._publisher.timeout_error(reason, self._stream) from None
         finally:
-            for batch in list(self._flying.values()):
+            for batch in list(self._in_flight.values()):
                 self._publisher.abandon(batch, asyncio.CancelledError())
         record = self._record
         digest = self._hash.hexdigest()
@@ -449,12 +449,12 @@ class _Upload:
 
     def _publish(self, number: int, sealed: bytes, size: int) -> None:
         done = partial(self._done, number, size)
-        self._flying[number] = self._publisher.send(self._stream, sealed, done)
+        self._in_flight[number] = self._publisher.send(self._stream, sealed, done)
         if self._stream.unconfirmed == 1:
-            self._wait_longer()
+            self._restart_timeout()
 
     def _done(self, number: int, size: int, error: BaseException | None) -> None:
-        self._flying.pop(number, None)
+        self._in_flight.pop(number, None)
         if isinstance(error, ResourceLimit):
             # A stream's size can't be checked in advance, so the broker may refuse a chunk.
             error = BatchTooLarge(str(error))

@@ -86,7 +86,7 @@ class Receiver:
         """A copy of the source's ack interval. It is refreshed after each step, which is cheaper
         than reading it for each message.
         """
-        self._timed = False
+        self._is_flush_scheduled = False
         """Whether a call of `_flush_committed` is scheduled."""
         settle = partial(_call_in_loop, loop)
         self._steps = ReceiveLoop(
@@ -246,8 +246,8 @@ class Receiver:
         if self._steps.idle:
             # The broker may need this ack before it gives the credit for the next message.
             self._flush_acks()
-        elif not self._timed:
-            self._timed = True
+        elif not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self._loop.call(self._flush_later)
 
     def _flush_later(self) -> None:
@@ -263,7 +263,9 @@ class Receiver:
         waiting = True
         if self._buffer.lock.acquire(blocking=False):
             try:
-                waiting = self._timed = self._buffer.flush_committed() and not self._closed
+                waiting = self._is_flush_scheduled = (
+                    self._buffer.flush_committed() and not self._closed
+                )
             finally:
                 self._buffer.lock.release()
         if waiting:
