@@ -110,7 +110,7 @@ class Client(Administration):
         """The senders that the application still holds, or that have unconfirmed messages."""
         self._receivers: list[Receiver] = []
         self._siblings: WeakValueDictionary[str, Siblings] = WeakValueDictionary()
-        """The subscriptions of each queue."""
+        """The subscriptions that share each queue, by the queue's name."""
         loop = asyncio.get_running_loop()
         self._finaliser = Finaliser(
             self, partial(_close_dropped, loop, context, self._publisher, self.requests)

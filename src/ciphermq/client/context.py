@@ -61,7 +61,7 @@ class ClientTimeouts:
     send: float = limits.SEND_TIMEOUT
     """The timeout of a message's confirmation."""
     close: float = limits.CLOSE_TIMEOUT
-    """The timeout of pending work when something is closed."""
+    """How long closing waits for pending work."""
 
 
 class ClientContext:
@@ -304,7 +304,7 @@ class ClientContext:
         return SelfRenewal(self.identity)
 
     def _must_recover(self) -> bool:
-        """Whether the certificate has expired, and the broker may have or get the next one."""
+        """Return whether the certificate has expired, and self-renewal may still replace it."""
         if not self.identity.verifier.renews or not self.renewal.has_expired():
             return False
         self.refresh()  # another process may have got it

@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 
 class _DeadBatch(msgspec.Struct, frozen=True):
-    """What the broker says of a batch. None of it is verified."""
+    """The broker's description of a dead-lettered batch. None of it is verified."""
 
     batch_id: bytes
     count: int
@@ -78,7 +78,7 @@ async def ask_about(
     """Send a request about one dead letter, unless the broker is too old for it."""
     wanted = _parse(broker_id)
     connection = await context.connection.wait_connected(context.timeouts.request)
-    # An older broker would end the connection, with all that is in flight on it.
+    # An older broker would close the connection, which would interrupt everything in flight.
     if not connection.hello.takes_dead_ids:
         raise Unavailable(
             f"this broker ({connection.hello.software}) can't show, redrive or drop a single dead "

@@ -76,7 +76,7 @@ _DAY_MS: Final = limits.DAY * 1000
 _ATTEMPTS: Final = 5
 """The most attempts at one change, when another machine changes the group at the same time."""
 _FINAL_REFUSALS: Final = (AccessRefused, BadRequest, PreconditionFailed, ResourceLimit)
-"""Answers after which an honest broker doesn't have the record, and won't take it later."""
+"""Refusals that mean that an honest broker has not stored the record, and never will."""
 
 _log = get_logger("client")
 
@@ -90,7 +90,7 @@ class _MemberKey(NamedTuple):
 _Unusable = KeyRecordError | AlgorithmNotApproved
 
 MemberKeys = Mapping[str, _MemberKey | _Unusable]
-"""The members' sealing keys, or why one can't be used now."""
+"""Each member's sealing key, or the error that says why it can't be used now."""
 
 
 class _Basis(NamedTuple):
@@ -437,7 +437,8 @@ class Groups:
         if made_ms > now_ms() + limits.CLOCK_SKEW * 1000:
             if (broker_clock := self._context.connection.broker_clock) is not None:
                 broker_clock.check(now_ms())
-            return True  # it was signed while the clocks were ahead
+            # The record was signed while the clocks were ahead.
+            return True
         if self._has_revoked(record.certificates) or self._is_new_period(record):
             return True
         return now_ms() - made_ms >= min(_DAY_MS, (record.not_after_ms - made_ms) // 2)
@@ -579,7 +580,8 @@ class Groups:
     ) -> _Basis:
         """Compare the newest record that was signed here with the broker's, `found`."""
         identity = self._context.identity
-        identity.keys.reload()  # another process may have made a new key, and a record for it
+        # Another process may have made a new key, and signed a record for it.
+        identity.keys.reload()
         seen = identity.trust.known(name)
         outdated = own is None or (seen is not None and own.version < seen.version)
         if found is None:
@@ -748,7 +750,8 @@ class Groups:
             or not basis.holders <= keys.keys()
             or _is_holder_revoked(basis, keys)
             or before.suite is not identity.suite
-            or not earlier  # the record doesn't say who had the key
+            # The record doesn't list the certificates that have had the key.
+            or not earlier
             or len(earlier | certificates) > MAX_GROUP_CERTIFICATES
             or self._has_revoked(earlier - certificates)
         ):

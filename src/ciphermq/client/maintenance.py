@@ -28,9 +28,9 @@ class Trigger(Flag):
     """When a job runs."""
 
     START = auto()
-    """Once the client is connected. Closing the client waits for these jobs."""
+    """Once, when the client has first connected. Closing the client waits for these jobs."""
     CHANGE = auto()
-    """After each later connection, and when the client has got a newer CRL."""
+    """After each reconnection, and whenever the client has got a newer CRL."""
     HOURLY = auto()
     DAILY = auto()
     EARLY_CLOSE = auto()

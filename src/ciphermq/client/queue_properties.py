@@ -43,7 +43,7 @@ def _for_the_broker(name: str, value: object) -> object:
 async def update_queue(context: ClientContext, name: str, properties: Mapping[str, Any]) -> None:
     """Send UPDATE, unless the broker is too old for it."""
     connection = await context.connection.wait_connected(context.timeouts.request)
-    # An older broker would end the connection, with all that is in flight on it.
+    # An older broker would close the connection, which would interrupt everything in flight.
     if not connection.hello.takes_updates:
         raise Unavailable(
             f"this broker ({connection.hello.software}) can't update queues: upgrade it"
@@ -68,7 +68,7 @@ async def set_paused(context: ClientContext, name: str, *, paused: bool) -> None
 
 async def queue_info(rows: Rows, name: str) -> dict[str, Any]:
     """Return a queue's row with its bindings, and with the defaults that the broker omits."""
-    # Rows are sorted by name, so a name comes before all that begin with it.
+    # Rows are sorted by name, so an exact match comes before all longer names with that prefix.
     row = await anext(rows("queues", name), None)
     if row is None or row.get("name") != name:
         raise NotFound(f"there is no queue {name!r}, or this client may not see it")

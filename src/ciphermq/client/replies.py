@@ -80,7 +80,7 @@ _log = get_logger("client")
 
 
 def new_reply_id(size: int) -> bytes:
-    """The batch id for a reply of `size` bytes that is sent later."""
+    """Return a new batch id for a reply of `size` bytes that will be sent later."""
     if size <= MAX_TRANSIENT_PAYLOAD:
         return ids.new_batch_id(now_ms())
     # The reply may need chunks, so it gets a manifest's id. Such an id is harmless if the reply

@@ -391,7 +391,7 @@ def _connect(path: Path, timeout: float, *, movable: bool) -> sqlite3.Connection
 
 
 def _prepare(path: Path, connection: sqlite3.Connection) -> None:
-    """Set the properties that the file itself stores."""
+    """Set the file's permissions, its page size and its journal mode."""
     try:
         path.chmod(disk.PRIVATE)
         connection.execute(f"PRAGMA page_size = {_PAGE_SIZE}")

@@ -36,7 +36,7 @@ class TransientRequest:
         self.connection = connection
         self.message_id = ""
         self.failure: asyncio.Future[CipherMQError] = asyncio.get_running_loop().create_future()
-        """Why the broker will deliver no reply."""
+        """A future that resolves to the error that says why no reply will come."""
 
     def fail(self, error: CipherMQError) -> None:
         """Note the first reason why no reply will come."""

@@ -1,4 +1,4 @@
-"""The type of `Client.v1`, and the seam at which the extension ``ciphermq.v1`` implements it."""
+"""The type of `Client.v1`, and the hook through which the extension ``ciphermq.v1`` provides it."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ class AuditWitness:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._saving: dict[asyncio.Task[None], int] = {}
-        """The running tasks, each with the process in which it began."""
+        """The running tasks, each with the id of the process that started it."""
 
     def note_hello(self, connection: BrokerConnection, asked_ms: int) -> None:
         """Store the head of a new connection's HELLO, in the background.
@@ -61,7 +61,8 @@ class AuditWitness:
         try:
             wrong = await in_thread(keep_head, self._path, head, url, now_ms(), asked_ms=asked_ms)
         except (CipherMQError, OSError) as error:
-            # A directory that is mounted read-only is the operator's choice; a damaged file is not.
+            # A read-only directory is the operator's choice, so it gets no warning. A damaged file
+            # does.
             log = _log.warning if isinstance(error, AuditError) else _log.info
             log("the head of the broker's audit trail could not be stored", reason=str(error))
             return

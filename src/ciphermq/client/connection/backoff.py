@@ -34,5 +34,5 @@ class Backoff:
         return ceiling * self._random.uniform(0.5, 1.0)
 
     def reset(self) -> None:
-        """An attempt succeeded: start again with the first delay."""
+        """Start again with the first delay. Call this after a successful attempt."""
         self.attempts = 0

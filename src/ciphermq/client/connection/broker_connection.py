@@ -82,15 +82,15 @@ class DeliverySink(Protocol):
     """Where the deliveries of one consumer go."""
 
     def started(self, answer: Ok) -> None:
-        """The broker has answered CONSUME. Deliveries may follow at once."""
+        """Called when the broker has answered CONSUME. Deliveries may follow at once."""
 
     def deliver(self, frame: DeliverFrame) -> None: ...
     def cancelled(self, error: Refused) -> None:
-        """The broker has ended the consumer."""
+        """Called when the broker has ended the consumer."""
 
 
 class PublishListener(Protocol):
-    """Publishes batches on a connection's transport, and gets the answers."""
+    """Publishes batches on a connection, and is told of the broker's answers."""
 
     def confirmed(self, connection: BrokerConnection, number: int) -> None: ...
     def returned(self, connection: BrokerConnection, seq: int, error: Refused) -> None: ...
@@ -103,7 +103,7 @@ class ConnectionOwner(Protocol):
     """The owner of a connection, which opens the next one when this one ends."""
 
     def replace(self, connection: BrokerConnection) -> None:
-        """The broker asks for a new connection, to be opened before this one closes."""
+        """Called when the broker asks for a new connection, to be opened before this one closes."""
 
     def ending(self, connection: BrokerConnection) -> None:
         """Called when the broker is closing the connection. Only acks can still be sent."""
@@ -139,7 +139,7 @@ class BrokerConnection:
         self._has_refused_nack = False
         self._settled = asyncio.Event()
         self.skew_ms = 0
-        """How far the broker's clock was ahead of this machine's at its last reading."""
+        """How far the broker's clock was ahead of this machine's when it was last read."""
         self.clock: RemoteClock
         """The broker's clock, once HELLO has arrived."""
         self._corrected_ms = 0
@@ -161,7 +161,7 @@ class BrokerConnection:
 
     @property
     def answered(self) -> bool:
-        """Whether no request awaits its answer."""
+        """Whether all requests have been answered."""
         return not self._requests
 
     @property
@@ -444,7 +444,7 @@ class BrokerConnection:
             case Close():
                 self._closing(frame)
             case _:
-                pass  # HELLO, which `dial` has handled
+                pass  # only HELLO is left, and `dial` has handled it
 
     def _delivered(self, frame: DeliverFrame) -> None:
         try:
@@ -541,7 +541,7 @@ class BrokerConnection:
         self._end(error)
 
     def on_lost(self, error: CipherMQError | None) -> None:
-        """The connection has ended."""
+        """Handle the end of the underlying connection."""
         self._end(error or ConnectionLost("the connection is closed"))
 
     def _end(self, error: CipherMQError) -> None:
@@ -559,7 +559,7 @@ class BrokerConnection:
         self._owner.ended(self, error)
 
     def on_writable(self) -> None:
-        """More batches can be written."""
+        """Tell the publisher that the connection can take more batches."""
         if self.publisher is not None:
             self.publisher.writable(self)
 

@@ -53,7 +53,7 @@ class FetchCache(Generic[T]):
         self._tasks.clear()
 
     def _fetched(self, client: str, task: asyncio.Task[T]) -> None:
-        # The exception is retrieved, or asyncio logs it when no caller is left.
+        # Always retrieve the exception, or asyncio logs it if no caller is waiting any more.
         failed = task.cancelled() or task.exception() is not None
         if self._tasks.get(client) is not task:
             return

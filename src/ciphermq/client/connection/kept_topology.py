@@ -55,7 +55,7 @@ class KeptTopology:
         self._current = current
         self._kept: WeakKeyDictionary[object, Declaration] = WeakKeyDictionary()
         self._failures: dict[Declaration, str] = {}
-        """Why each missing binding can't be declared."""
+        """For each missing binding, why the broker refuses to declare it."""
         self._watching: asyncio.Task[None] | None = None
 
     def keep(self, holder: object, queue: str, binding: tuple[str, str] | None) -> None:
@@ -95,7 +95,7 @@ class KeptTopology:
         await self._compare_bindings(connection)
 
     async def close(self) -> None:
-        """Stop comparing."""
+        """Stop checking the bindings."""
         if self._watching is not None:
             self._watching.cancel()
             await asyncio.gather(self._watching, return_exceptions=True)

@@ -18,7 +18,7 @@ _LAST_ANSWER: Final = 1.0
 async def while_unavailable(attempt: Callable[[], Awaitable[T]], timeout: float) -> T:  # noqa: ASYNC109  (it raises the refusal, which a caller's timeout can't)
     """Return the result of `attempt`, which must be safe to repeat.
 
-    The first attempt is only limited by its own timeouts.
+    The first attempt is limited only by its own timeouts, not by `timeout`.
 
     Raises:
         Unavailable: The broker's last refusal, after `timeout` seconds.

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 AckGate = Callable[[], asyncio.Future[None] | None]
-"""Returns what an ack should wait for, or None if it may go now."""
+"""A function that returns the future that an ack must wait for, or None if it need not wait."""
 
 
 class _Group(NamedTuple):

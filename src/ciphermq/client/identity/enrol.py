@@ -389,7 +389,7 @@ def install_crl(path: Path, crl: RevocationList) -> None:
 
 
 def fingerprint_of(certificate: x509.Certificate) -> bytes:
-    """SHA-256 of a certificate, which two people can compare."""
+    """Return a certificate's SHA-256 fingerprint, which two people can compare."""
     return certificate.fingerprint(hashes.SHA256())
 
 
@@ -411,7 +411,7 @@ class _Made(NamedTuple):
     key: ec.EllipticCurvePrivateKey
     """The certificate's private key."""
     tls_key: ec.EllipticCurvePrivateKey | None
-    """The key for TLS alone, if `key` is on a token."""
+    """The key of the TLS-only certificate, or None unless `key` is on a token."""
 
 
 def _write_keys(

@@ -71,7 +71,7 @@ ANOTHER_KEY: Final = (
     "it needs a new key, with `ciphermq identity renew {0} --new-key` on the CA's machine, or "
     "`ciphermq identity request {0} --new-key` on its own machine"
 )
-"""The advice for a revoked certificate."""
+"""The advice that is shown for a revoked certificate. Format it with the client's name."""
 LOCK: Final = ".lock"
 _FIRST_KEYS: Final = ("name", "url", "server_name", "suite")
 
@@ -125,7 +125,7 @@ class TokenSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def signing_id(self) -> bytes | None:
-        """`signing_key` as bytes; None when it is not on the token."""
+        """`signing_key` as bytes, or None if the certificate's key is not on the token."""
         return bytes.fromhex(self.signing_key) or None
 
     def address(self) -> TokenAddress:
@@ -140,11 +140,11 @@ class RotationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     every_days: int = 7
-    """How long a key is used."""
+    """For how many days each key is the current one."""
     offline_days: int = 14
-    """How long senders can reach the identity while no client of it is connected."""
+    """For how many days senders can reach the identity while none of its clients is connected."""
     retention_days: int = 30
-    """The age at which a key is deleted."""
+    """The age in days at which a key is deleted."""
     max_retention_days: int | None = None
     """The age at which a key is deleted even if waiting messages need it. None means three times
     `retention_days`.
@@ -456,7 +456,7 @@ def write_crls(directory: Path, new: RevocationList) -> None:
     """Put `new` into ``crl.pem`` in place of that CA's former CRL."""
     others = []
     for der in read_crls(directory):
-        # A damaged CRL is left out: it protects nobody, and the new one may be meant to replace it.
+        # Drop a damaged CRL. It protects nobody, and the new CRL may be meant to replace it.
         with suppress(*names.UNREADABLE):
             if x509.load_der_x509_crl(der).issuer != new.issuer.subject:
                 others.append(der)

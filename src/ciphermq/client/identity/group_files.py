@@ -50,7 +50,7 @@ class GroupFiles:
         return _newer(self._read(path), self._in_mount(path.name))
 
     def _in_mount(self, name: str) -> bytes | None:
-        """The mount's record in the file `name`, unless its group was removed since."""
+        """Return the mount's record in the file `name`, or None if its group was removed since."""
         path = self._mounted().get(name)
         if path is None or not name.endswith(GROUP_SUFFIX):
             return None

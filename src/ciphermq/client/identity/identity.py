@@ -257,7 +257,7 @@ class Identity:
         return changed
 
     def _trust_on_disk(self) -> tuple[tuple[bytes, ...], set[bytes]]:
-        """The CAs and CRLs on disk."""
+        """Return the CA certificates and the CRLs that are stored on disk."""
         return files.read_ca_certificates(self.path), set(self.crl_ders)
 
     def refresh(self) -> bool:
@@ -310,7 +310,7 @@ class Identity:
     def check(self, now_ms: int) -> int:
         """Check that this identity's certificate is valid.
 
-        A stale CRL is no error here: the receiver decides what follows from it.
+        An outdated CRL is not an error here. The receiver decides how to handle it.
 
         Args:
             now_ms: The current time, in milliseconds since 1970.

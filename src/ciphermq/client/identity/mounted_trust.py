@@ -33,7 +33,9 @@ class MountedTrust(TrustFile):
         self._mounted = TrustFile(mounted)
         self._owner = owner
         self._unsaved: TrustContent | None = None
-        """The versions and CRL numbers that were seen while the state could not be written."""
+        """The versions and CRL numbers that could not be written to the state directory, or
+        None.
+        """
 
     def _change(self, change: Callable[[TrustContent], T]) -> T:
         def save_and_change(content: TrustContent) -> T:

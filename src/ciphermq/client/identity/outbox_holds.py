@@ -56,7 +56,7 @@ def write_hold(keys: SealingKeys, place: str, day: int) -> None:
 
 
 def outbox_holds(keys: SealingKeys) -> list[tuple[int, str]]:
-    """For each Outbox, the first day whose key it needs, and the reason for the log."""
+    """Return, for each Outbox, the first day whose key it needs, and a reason for the log."""
     holds = []
     for path in sorted((keys.directory.parent / OUTBOXES).glob("*.json")):
         hold = read_hold(path)

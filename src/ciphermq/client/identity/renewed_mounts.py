@@ -1,5 +1,7 @@
-"""Writes the CA's newest certificates and CRL into the directories that read-only mounts are made
-of, so that a process with an empty state directory starts with valid files."""
+"""Writes the CA's newest certificates and CRL into the source directories of read-only mounts.
+
+A process that starts with an empty state directory then finds valid files.
+"""
 
 from __future__ import annotations
 

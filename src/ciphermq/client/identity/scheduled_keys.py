@@ -97,9 +97,13 @@ class ScheduledKeys(SealingKeys):
         self._derived: dict[KeySeed, _DerivedKey] = {}
         self._in_files: dict[bytes, None] = {}
         self._file_days: list[int] = []
-        """For each former key file, the day until which senders have sealed to it."""
+        """For each key file from before the schedule, the last day on which senders sealed
+        to it.
+        """
         self._last_derivation: tuple[tuple[HeldSeed, ...], int, int] | None = None
-        """The seeds, the last day and the step of the last `_derive`."""
+        """The inputs of the last derivation (seeds, last day and step), so that it isn't
+        repeated.
+        """
         sealing = directory.state / files.SEALING
         if not (sealing / SEEDS).exists():
             certified_ms = dates.to_ms(directory.certificate().not_valid_before_utc)
@@ -344,7 +348,7 @@ class ScheduledKeys(SealingKeys):
 
     @property
     def checked_ms(self) -> int:
-        """The time of the last `note_check` of any process, as of the last load."""
+        """The time of the last `note_check` by any process, as read at the last load."""
         return self._seeds.checked_ms
 
     def note_check(self, now_ms: int) -> int | None:

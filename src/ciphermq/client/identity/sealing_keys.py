@@ -423,7 +423,7 @@ def _write_new_key(directory: Path, suite: Suite, secret: bytes | None) -> FileO
 
 def write_key(directory: Path, key: FileOpener, secret: bytes | None) -> None:
     """Write the file of `key`. Raises `FileExistsError`."""
-    # The secret is 256 random bits: stretching it would only slow each start.
+    # The secret is 256 random bits, so stretching it would only slow down each start.
     text = encode_key(key.suite, key.private_bytes(), secret, passphrase.CHEAP)
     disk.write_file(directory / f"{key.key_id.hex()}{KEY_SUFFIX}", text)
 

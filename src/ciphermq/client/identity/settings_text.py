@@ -49,7 +49,7 @@ def edited(text: str, values: Mapping[str, Any], needed: Mapping[str, Any]) -> s
 
 
 def _tables(values: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """`values` by section and key, without None. The section ``""`` is before the first header."""
+    """Group `values` by section and key, and drop None. Section ``""`` is the top level."""
     sections = {name: each for name, each in values.items() if isinstance(each, dict)}
     top = {key: each for key, each in values.items() if key not in sections}
     return {
@@ -59,4 +59,5 @@ def _tables(values: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
 
 
 def _spell(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False)  # JSON and TOML write these values alike
+    # JSON and TOML have the same syntax for these values.
+    return json.dumps(value, ensure_ascii=False)

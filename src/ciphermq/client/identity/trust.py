@@ -52,7 +52,7 @@ class KnownClient(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
     by_hand: bool = False
     """Whether a person compared the fingerprint. Otherwise the key was trusted on first use."""
     offered: _Digest | None = None
-    """Another certificate key that was seen since, and refused."""
+    """Another certificate key that was offered later and refused, or None."""
 
 
 class TrustContent(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
@@ -64,7 +64,7 @@ class TrustContent(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=Tru
     revocation_lists: dict[_Digest, int] = {}
     """The highest CRL number seen of each CA, keyed by the SHA-256 of the CA's certificate."""
     one_x: dict[str, _Digest] = {}
-    """Fingerprints of keys of CipherMQ 1.x that a person confirmed, by client."""
+    """The fingerprints of the CipherMQ 1.x keys that a person has confirmed, by client."""
 
 
 class TrustFile:
@@ -79,7 +79,7 @@ class TrustFile:
         """
         self._lock = path.with_name(f"{path.name}.lock")
         self._latest: dict[str, KnownClient] = {}
-        """The clients and groups in the file when this object last had its lock."""
+        """The file's clients and groups, as of the last time that this object held the lock."""
 
     def known(self, client: str) -> KnownClient | None:
         """What is remembered of the client or group `client`; None when it was never seen."""

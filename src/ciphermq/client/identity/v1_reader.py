@@ -1,4 +1,4 @@
-"""The seam at which the extension ``ciphermq.v1`` lets an identity open messages of 1.x.
+"""The interface through which the extension ``ciphermq.v1`` lets an identity open 1.x messages.
 
 Without the extension, an identity that enables ``[one_x]`` can still be opened and exported in
 full. Its receivers stop with `NotInstalled` at the first 1.x message, which stays in its queue.

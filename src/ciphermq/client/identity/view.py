@@ -1,4 +1,4 @@
-"""What can be shown of an identity without opening its private keys."""
+"""Describes an identity without opening its private keys."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from ciphermq.protocol.keyrecord import KeyRecord
 def describe(path: Path, now_ms: int) -> dict[str, Any]:
     """The identity in directory `path` as plain values; times are RFC 3339.
 
-    Raises `IdentityNotFound` when there is none. `status` and `warnings` report its problems.
+    Raises `IdentityNotFound` if there is no identity. Other problems are reported in the result's
+    `status` and `warnings`.
     """
     settings = IdentitySettings.read(path)
     directory = IdentityDirectory(path)

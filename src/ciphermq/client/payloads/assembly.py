@@ -51,7 +51,7 @@ class Assembly(Protocol):
         """Return the whole payload, or None if its hash differs from the manifest's."""
 
     def restart(self) -> None:
-        """Begin with the first chunk again."""
+        """Discard the chunks received so far, and begin again with the first."""
 
     def close(self) -> None:
         """Stop receiving. A later delivery can resume."""
@@ -130,7 +130,8 @@ class FileAssembly:
                 break
             try:
                 path.replace(self.path)
-            except FileNotFoundError:  # deleted meanwhile: an earlier delivery was settled
+            except FileNotFoundError:
+                # The file was deleted meanwhile, because an earlier delivery was settled.
                 self.close()
                 continue
             return
@@ -190,7 +191,7 @@ class FileAssembly:
         self.close()
 
     def remove(self) -> None:
-        """Delete the file: its message is settled."""
+        """Delete the file, after its message has been settled."""
         if self._fd >= 0:
             with suppress(OSError):  # the application may have moved it away
                 self.path.unlink()

@@ -59,7 +59,7 @@ class BytesContent:
         return bytes(self._data[start : self._at])
 
     def changed(self) -> bool:
-        """Bytes don't change."""
+        """Return False, because bytes can't change."""
         return False
 
     async def reading(self, read: Callable[[], T]) -> T:

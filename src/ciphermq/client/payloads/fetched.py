@@ -11,7 +11,7 @@ from ciphermq.protocol.body import Messages
 
 
 class FetchedPayload(Messages):
-    """A manifest's message, with the payload as its content."""
+    """The message of a large payload, in which the fetched payload replaces the manifest."""
 
     __slots__ = ("_size", "file")
 

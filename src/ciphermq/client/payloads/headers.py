@@ -26,7 +26,7 @@ _MANIFEST: Final = re.compile(
 
 
 class PayloadManifest(NamedTuple):
-    """What the message says about its payload."""
+    """The description of a large payload that its message carries."""
 
     id: int
     chunks: int

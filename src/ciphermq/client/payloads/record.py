@@ -29,7 +29,7 @@ would take a tenth more CPU time.
 UPLOAD_RECORD: Final = 30 * limits.DAY  # limit
 """How long a sender remembers a file that it has not finished.
 
-By then the broker has deleted the chunks.
+By that time, the broker has deleted the file's chunks.
 """
 
 
@@ -81,7 +81,7 @@ class UploadRecord:
         return True
 
     def note_manifest(self, batch_id: bytes) -> None:
-        """The manifest is about to be sent, in a batch with this id."""
+        """Record that the manifest is about to be sent, in a batch with this id."""
         self.batch_id = batch_id
 
     def close(self, *, done: bool) -> None:
@@ -152,8 +152,8 @@ def open_record(
 ) -> tuple[UploadRecord, int | None]:
     """Return the record for sending `content` to `to`, and the id of an obsolete payload.
 
-    An earlier payload is obsolete, and can be deleted, if its manifest was not sent and the file
-    has changed.
+    An earlier payload is obsolete if the file has changed, and its manifest was never sent. Its
+    chunks can then be deleted. The id is None if there is no such payload.
     """
     directory = identity / _DIRECTORY
     key = msgspec.json.encode([str(content.path), sorted(to), *route])

@@ -1,4 +1,4 @@
-"""The timeout of everything that one sender's payloads wait for.
+"""A timeout that all concurrent payloads of one sender share.
 
 The payloads share a connection, so one payload's chunk may be confirmed only after the chunks of
 the others. Any confirmation shows that the broker is responding, so it restarts the timeout for all

@@ -145,7 +145,7 @@ async def _fetch(
     try:
         return await in_thread(accept, record)
     except (RevocationListStale, ClockWrong):
-        # Our CRL has expired or is dated in the future; the broker may have the next one.
+        # Our CRL has expired or is dated in the future. The broker may have a valid one.
         if not await context.crls.fetch():
             raise
         return await in_thread(accept, record)

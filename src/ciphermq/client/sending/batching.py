@@ -120,9 +120,9 @@ class Batcher(Generic[T]):
         self._full: deque[BatchGroup[T]] = deque()
         self._open: BatchGroup[T] | None = None
         self.size = 0
-        """Bytes that wait here."""
+        """The number of bytes that are waiting."""
         self.count = 0
-        """Messages that wait here."""
+        """The number of messages that are waiting."""
 
     def add(self, item: T) -> None:
         """Add a message after all others."""

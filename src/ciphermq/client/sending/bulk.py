@@ -186,7 +186,7 @@ class BulkSend:
             await asyncio.gather(coming, return_exceptions=True)
 
     async def _wait_for_batch_or(self, coming: asyncio.Future[Chunk | None]) -> None:
-        """Wait until a batch or `coming` is done."""
+        """Wait until a batch is done, or `coming` has the next messages."""
         done = asyncio.ensure_future(self._batch_done.wait())
         try:
             await asyncio.wait((coming, done), return_when=asyncio.FIRST_COMPLETED)

@@ -54,7 +54,7 @@ class _Forwarded:
 
     number: int
     batches: int = 0
-    """Batches for that receiver since the client got this CRL."""
+    """How many batches were sealed for the receiver since the client got this CRL."""
     last_ms: int = 0
 
     def is_due(self, now_ms: int) -> bool:

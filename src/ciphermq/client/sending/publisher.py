@@ -35,7 +35,9 @@ while earlier batches cross the network, and this much takes a minute at 1.1 Mbi
 
 
 OnDone = Callable[[BaseException | None], None]
-"""Called once: with None when the broker has stored the batch, otherwise with the reason."""
+"""A batch's callback. It is called once: with None if the batch is stored, or else with the
+error.
+"""
 
 
 class PublishStream:
@@ -51,7 +53,7 @@ class PublishStream:
         """
         self.for_callers = for_callers
         self.transient = False
-        """See `InFlightBatch.transient`."""
+        """Whether the stream's batches are transient. See `InFlightBatch.transient`."""
         self._window = window
         self._lock = asyncio.Lock()
         self._done = asyncio.Event()
@@ -88,7 +90,7 @@ class PublishStream:
             await self._done.wait()
 
     def batch_done(self, size: int) -> None:
-        """A batch of `size` bytes is confirmed, or never will be."""
+        """Record that a batch of `size` bytes was confirmed or has failed."""
         self.unconfirmed -= 1
         self.unconfirmed_bytes -= size
         self._done.set()
@@ -285,14 +287,14 @@ class OrderedPublisher:
         return connection is not self._current or self._window.settled
 
     def confirmed(self, connection: BrokerConnection, number: int) -> None:
-        """All batches up to `number` are stored."""
+        """Complete all batches up to `number`, which the broker has stored."""
         if connection is self._current:
             for batch in self._window.confirmed(number):
                 self._done(batch, None)
             self._advance()
 
     def returned(self, connection: BrokerConnection, seq: int, error: Refused) -> None:
-        """A batch was not stored."""
+        """Handle the broker's refusal of publish `seq`."""
         if connection is self._current:
             failed = self._window.returned(seq, error, self._loop.time())
             if failed is not None:

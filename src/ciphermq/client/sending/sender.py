@@ -97,7 +97,7 @@ class _SharedBatch:
         )
 
     def done(self, batch_id: bytes, error: BaseException | None) -> None:
-        """The batch is confirmed, or never will be: answer its messages."""
+        """Resolve the future of each message, with its id or else with `error`."""
         # The messages refer back to this batch. Breaking the cycle frees their memory at once,
         # without the garbage collector.
         messages, self._messages, self.in_flight = self._messages, [], None

@@ -22,7 +22,7 @@ from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD, Body, encoded_si
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
 CHUNK: Final = limits.MAX_BATCH_MESSAGES
-"""Messages handled in one step."""
+"""The most messages that are processed in one step."""
 
 
 class BatchSplitter:

@@ -82,7 +82,7 @@ class NextPublish(NamedTuple):
 
 @dataclass(slots=True)
 class _RefusedStream:
-    """A stream whose first batch the broker refuses for now."""
+    """The state of a stream whose first batch the broker has refused temporarily."""
 
     backoff: Backoff
     error: Refused
@@ -186,7 +186,7 @@ class PublishWindow:
         self._limit = 0
 
     def disconnect(self) -> None:
-        """The connection has ended: its batches wait for the next one."""
+        """Handle the end of the connection: its batches in flight wait for the next connection."""
         self._limit = 0
         sent, self._sent = self._sent, {}
         for batch in sent.values():
@@ -229,7 +229,7 @@ class PublishWindow:
     # --- answers ----------------------------------------------------------------------------
 
     def confirmed(self, number: int) -> list[InFlightBatch]:
-        """All batches up to `number` are stored. Removes and returns them."""
+        """Remove and return the batches up to `number`, which the broker has stored."""
         if number >= self._next_seq:
             raise RemoteProtocolError(f"publish {number} is confirmed but was never sent")
         stored = []

@@ -17,7 +17,7 @@ _IDLE_POLL = 1.0
 
 
 class HandlerThreads:
-    """The workers of one `run`."""
+    """The worker threads of one call of `Receiver.run`."""
 
     def __init__(
         self,

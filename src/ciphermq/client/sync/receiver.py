@@ -114,7 +114,7 @@ class Receiver:
         return self
 
     def __next__(self) -> Message:
-        """The next message. Acks this thread's previous message."""
+        """Ack this thread's previous message, and return the next one."""
         self._finish()
         message = self.next()
         if message is None:

@@ -349,7 +349,7 @@ class Relay:
 
     @property
     def ignored_receipts(self) -> int:
-        """The number of receipts that were forged, or not their signer's to give."""
+        """The number of receipts that were ignored as forged, or as signed by the wrong client."""
         return self._relay.ignored_receipts
 
     @property
