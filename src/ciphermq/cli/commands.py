@@ -56,14 +56,15 @@ PANELS: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "Demonstration": {"demo": "demo.demo:demo"},
 }
-"""The commands under each heading of the help, in its order. Each has ``module:name`` below this
-package, or the name of the extension that registers it."""
+"""The commands under each heading of the help, in the order shown. A command maps to
+``module:name`` within this package, or to the name of the extension that registers it.
+"""
 
 NAMES: Final = {name: home for panel in PANELS.values() for name, home in panel.items()}
 
 
 def load(name: str) -> Command:
-    """Import and return one of `NAMES`."""
+    """Import and return the command `name`, which must be in `NAMES`."""
     module, in_core, attribute = NAMES[name].partition(":")
     if not in_core:
         return command_of(module, name)

@@ -13,12 +13,13 @@ from ciphermq._common.installed import missing_extension
 Command = Callable[..., None] | typer.Typer
 
 COMMANDS: Final = Seam[Command]("commands")
-"""A command or a group of commands, under the words that run it, such as ``keys make``. Its
-module must be quick to import."""
+"""The extensions' commands and command groups, by the words that run them, such as ``keys make``.
+Their modules must be quick to import.
+"""
 
 
 def command_of(extension: str, name: str) -> Command:
-    """Return the extension's command. Without the extension, return a command that says so."""
+    """Return the extension's command, or a stand-in that reports the extension as missing."""
     needed_by = f"ciphermq {name}"
     found = COMMANDS.find(name, needed_by=needed_by)
     if found is not None:

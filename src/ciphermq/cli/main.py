@@ -39,9 +39,9 @@ def root(
 
 
 def make_app(first: str | None = None) -> typer.Typer:
-    """Make the application with what a command line needs that begins with the word `first`.
+    """Make the Typer application, with only the commands that the first word, `first`, needs.
 
-    Building all commands takes 0.2 s. An unknown word, or none, gets them all.
+    Building all commands takes 0.2 s. They are all built only if `first` is unknown or missing.
     """
     made = typer.Typer(
         name="ciphermq",
@@ -65,7 +65,7 @@ def make_app(first: str | None = None) -> typer.Typer:
 
 
 def _summary(command: Command) -> Command:
-    """The command as the list in the help shows it: without options and subcommands."""
+    """Return a copy of the command without options and subcommands, for the help's list."""
     if isinstance(command, typer.Typer):
         named = isinstance(command.info.name, str)
         return typer.Typer(name=command.info.name, help=command.info.help) if named else command

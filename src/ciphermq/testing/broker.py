@@ -1,4 +1,4 @@
-"""`TemporaryBroker`: the public face of `ciphermq.testing`."""
+"""`TemporaryBroker`, a real broker that runs for the duration of a test."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, Self
 from ciphermq._common import arguments
 from ciphermq.errors import UsageError
 
-# pytest imports this module at every start, so all else is imported when a broker is used.
+# pytest imports this module at every start. So the other modules are imported only when a broker is
+# used.
 if TYPE_CHECKING:
     from ciphermq import sync
     from ciphermq._common.quantities import Seconds
@@ -50,8 +51,8 @@ class TemporaryBroker:
         self._lock = threading.RLock()
         self._deployment: InProcessDeployment | None = None
         self._closed = False
-        # Strong references: a dropped client would close in the background, and could still write
-        # to its identity while the directory is deleted.
+        # These are strong references on purpose. A client that the test dropped would close in the
+        # background, and could still write to its identity while the directory is being deleted.
         self._sync_clients: list[sync.Client] = []
         self._services: list[ServiceThread] = []
         self._dead_letters: DeadLetterWatch | None = None
@@ -245,7 +246,9 @@ class TemporaryBroker:
         try:
             return await asyncio.to_thread(self.__enter__)
         except asyncio.CancelledError:
-            self._close()  # the thread goes on; this waits for it, or makes it refuse to start
+            # Cancellation doesn't stop the thread that runs `__enter__`. Closing either waits for
+            # that thread, or makes it refuse to start.
+            self._close()
             raise
 
     async def __aexit__(self, *_: object) -> None:
@@ -262,7 +265,7 @@ class TemporaryBroker:
             raise UsageError("a TemporaryBroker can be entered only once: make a new one")
 
     def _no_stand_in(self, _service: Service) -> None:
-        """Services are real in this block, also in a suite that runs on `InlineBroker`."""
+        """Return no stand-in: services use this broker, even in a suite on `InlineBroker`."""
 
     def _close(self) -> None:
         from ciphermq.service import stand_in
@@ -273,7 +276,8 @@ class TemporaryBroker:
                 stack.callback(stand_in.brokers.remove, self._no_stand_in)
                 stack.callback(deployment.close)
             for client in self._sync_clients:
-                # As after a cancellation: a stopped broker would never confirm what is in flight.
+                # Close the client as if it had been cancelled. Otherwise it would wait for
+                # confirms, which a stopped broker never sends.
                 stack.callback(client.close, asyncio.CancelledError())
             for service in self._services:
                 stack.callback(service.close)

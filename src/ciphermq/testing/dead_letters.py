@@ -1,4 +1,4 @@
-"""Finds the dead letters that a test has caused, so that it can't pass with a lost message."""
+"""Finds the dead letters that a test has caused, so that losing a message fails the test."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class DeadLetterWatch:
         self._reported: set[tuple[object, ...]] = set()
 
     def new(self, admin: sync.Client, failed: _Failed) -> list[str]:
-        """Describe the new dead letters, except those whose exception the test gets instead."""
+        """Describe the new dead letters, except those caused by an exception that the test gets."""
         found = dict(_dead_letters(admin, failed))
         new = [text for key, text in found.items() if key not in self._reported]
         self._reported |= found.keys()
@@ -41,7 +41,7 @@ class DeadLetterWatch:
 def _dead_letters(admin: sync.Client, failed: _Failed) -> Iterator[tuple[tuple[object, ...], str]]:
     for queue in admin.rows("queues"):
         name, is_dead = queue["name"], queue["name"].startswith(DEAD_PREFIX)
-        # A queue's `dead_letter_exchange` may lead to any other queue.
+        # A queue's `dead_letter_exchange` may route to any other queue, so look into every queue.
         if not (count := queue["messages_ready"] + queue["messages_unacked"]):
             continue
         try:

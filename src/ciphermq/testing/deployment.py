@@ -28,15 +28,18 @@ from ciphermq.testing.ports import PortPool
 _HOST: Final = "127.0.0.1"
 
 _OPEN_SECTIONS: Final = ("access", "delivery", "limits")
-"""What a test may set. The other sections name files, ports and servers, and a temporary broker
-must touch none outside of its directory."""
+"""The sections of the configuration that a test may set. The other sections name files, ports and
+servers, and a temporary broker must not touch anything outside of its directory.
+"""
 
 _MAX_CONNECTIONS: Final = 512
-"""Low enough for the usual limit of 1,024 open files, which the server would otherwise raise."""
+"""This fits into the usual limit of 1,024 open files. With more connections, the server would raise
+that limit for the whole process.
+"""
 
 
 class _SettingsWithoutEnvironment(ServerSettings):
-    """Ignores ``CIPHERMQ_SECTION__KEY``, which may name the storage of a production broker."""
+    """Settings that ignore ``CIPHERMQ_SECTION__KEY``, which may name a production broker's data."""
 
     @classmethod
     def settings_customise_sources(
@@ -51,14 +54,16 @@ class _SettingsWithoutEnvironment(ServerSettings):
 
 
 class InProcessDeployment:
-    """A CA, identities, and a server in a thread of this process. Its methods block, and the
-    caller serialises them."""
+    """A CA, identities, and a server that runs in a thread of this process.
+
+    The methods block, and are not thread-safe: the caller must hold a lock.
+    """
 
     def __init__(self, sections: Mapping[str, Mapping[str, Any]]) -> None:
         with ExitStack() as stack:
             stack.enter_context(real_clock.in_use())
             directory = stack.enter_context(TemporaryDirectory(prefix="ciphermq-test-"))
-            # The port stays reserved while the server is stopped, so that it can come back on it.
+            # The port stays reserved while the server is stopped, so a restart can use it again.
             ports = PortPool()
             stack.callback(ports.close)
             port = ports.take()
@@ -74,7 +79,7 @@ class InProcessDeployment:
             stack.callback(self._loop.stop)
             self._server: Server | None = None
             self._registered: dict[str, bool] = {}
-            """The identities asked for, and whether the server has the key of each."""
+            """The identities that the test has asked for, and whether each key is registered."""
             _reset_outboxes()
             stack.callback(_reset_outboxes)
             self._resources = stack.pop_all()
@@ -126,7 +131,8 @@ class InProcessDeployment:
     async def _stop(self) -> None:
         server = self._server
         if server is not None:
-            # An orderly close waits for the clients, whose event loop may be waiting for this call.
+            # A clean shutdown waits for the clients, whose event loop may be blocked in this very
+            # call. So drop their connections first.
             await self._drop_connections()
             self._server = None
             await asyncio.shield(server.stop())
@@ -138,8 +144,10 @@ class InProcessDeployment:
 
 
 def _reset_outboxes() -> None:
-    """An Outbox at the top of a module outlives a test. Have it look for its identity again, which
-    each deployment has under another CA."""
+    """Close every Outbox, so that each looks up its identity again when it is next used.
+
+    A module-level Outbox outlives a test, but each deployment issues identities from its own CA.
+    """
     for outbox in list(OUTBOXES):
         outbox.close()
 

@@ -15,22 +15,22 @@ from ciphermq.errors import UsageError
 def in_any_loop(database: Any) -> Iterator[None]:
     """Within the block, an asynchronous engine of SQLAlchemy keeps no connection for reuse.
 
-    A connection works only in the event loop that has made it. Raises `UsageError` for a pool of
-    asyncpg, which has the same limit as a whole.
+    A connection works only in the event loop that opened it. Raises `UsageError` for an asyncpg
+    pool, because the whole pool is tied to one event loop.
     """
     if "asyncpg" in sys.modules and isinstance(database, sys.modules["asyncpg"].Pool):
         raise UsageError(
             "a pool of asyncpg works only in its own event loop, and the broker runs the service "
             "in another: give the database's URL, or use `service.lifespan(database=pool)`"
         )
-    database = getattr(database, "session_factory", database)  # that of a scoped session
-    bound = getattr(database, "kw", {}).get("bind", database)  # that of a `sessionmaker`
+    database = getattr(database, "session_factory", database)  # unwrap a scoped session
+    bound = getattr(database, "kw", {}).get("bind", database)  # unwrap a `sessionmaker`
     engine = getattr(bound, "sync_engine", None)
     if engine is None or not isinstance(engine.pool, import_module("sqlalchemy.pool").QueuePool):
         yield
         return
     former = engine.pool
-    pool = former.recreate()  # with the application's listeners
+    pool = former.recreate()  # the copy keeps the application's listeners
     pool.__class__ = _unpooled(type(pool))
     engine.pool = pool
     try:
@@ -40,8 +40,11 @@ def in_any_loop(database: Any) -> Iterator[None]:
 
 
 def _unpooled(kind: type[Any]) -> type[Any]:
-    """A pool that works as `NullPool` does. The Inbox can't copy a real `NullPool`'s settings from
-    an engine with a listener."""
+    """Return a subclass of the pool class `kind` that behaves like `NullPool`.
+
+    A real `NullPool` won't do, because the Inbox can't copy its settings from an engine that has a
+    listener.
+    """
     null = import_module("sqlalchemy.pool").NullPool
     methods = {name: getattr(null, name) for name in ("_do_get", "_do_return_conn")}
     return type(kind.__name__, (kind,), methods)

@@ -1,8 +1,9 @@
-"""A small program that executes a command, and has it end with the process that started it.
+"""A small program that executes a command, and makes the command end when its parent does.
 
-It calls prctl(PR_SET_PDEATHSIG). That is not done between fork and exec of the parent, which may
-have threads. The parent may end before prctl is called, so its process id is checked afterwards.
-Only Linux has prctl; elsewhere a watchdog process polls the parent for as long as the command runs.
+The program calls prctl(PR_SET_PDEATHSIG). The parent can't safely do that between fork and exec,
+because it may have threads. The parent may also exit before prctl is called, so the program checks
+the parent's process id afterwards. Only Linux has prctl. On other systems, a watchdog process polls
+the parent for as long as the command runs.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from signal import Signals
 def launcher(signal: Signals, owner: tuple[int, int] | None = None) -> str:
     """Return the program, for ``python -c PROGRAM PARENT_PID COMMAND…``.
 
-    The command gets `signal` when the parent ends. It runs as `owner`, a user id and a group id.
+    The command gets `signal` when the parent ends. If `owner` is given, the command runs with that
+    user id and group id.
     """
     return f"""\
 import ctypes, os, sys, time

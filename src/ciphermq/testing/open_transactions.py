@@ -1,4 +1,4 @@
-"""Finds a transaction with a message in it, which no other connection can see before its commit."""
+"""Detects open transactions that may have added a message, which is invisible until they commit."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ class OpenTransactions:
 
     def __init__(self) -> None:
         self._ended: dict[ServiceDatabase, int] = {}
-        """How many sends had been made when a SQLite file last had no writer."""
+        """For each SQLite database, its count of sends when it was last seen without a writer."""
 
     def may_have_message(self, database: ServiceDatabase) -> bool:
-        """Whether a transaction is open that may have added to the Outbox."""
+        """Return whether an open transaction may have added a message to the Outbox."""
         if not database.is_local:
             return bool(database.read(query(_WRITERS)))
-        # SQLite doesn't tell which tables its writer has changed.
+        # SQLite doesn't tell which tables a writer has changed. So any writer counts, but only if
+        # the service has sent something since the file last had no writer.
         sends = database._sends  # noqa: SLF001
         if sends != self._ended.get(database, 0):
             if _has_writer(database.read(query(_FILE))[0][0]):

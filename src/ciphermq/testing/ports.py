@@ -31,7 +31,7 @@ _LOWEST_PORT: Final = 10_240
 
 
 def ephemeral_range() -> tuple[int, int]:
-    """The first and the last port that the kernel chooses by itself."""
+    """Return the first and the last port of the range from which the kernel assigns ports."""
     try:
         first, last = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
     except OSError:
@@ -40,7 +40,10 @@ def ephemeral_range() -> tuple[int, int]:
 
 
 def usable_blocks(first_ephemeral: int, last_ephemeral: int) -> list[int]:
-    """The first port of each block outside the ephemeral range, or of all if it leaves none."""
+    """Return the first port of each block that lies outside the ephemeral range.
+
+    If no block lies outside that range, all blocks are returned.
+    """
     blocks = range(_LOWEST_PORT, 2**16, BLOCK_SIZE)
     outside = [
         first for first in blocks if first + BLOCK_SIZE <= first_ephemeral or first > last_ephemeral
@@ -52,7 +55,7 @@ class PortPool:
     """Hands out ports that no other pool on this machine hands out while this process lives."""
 
     def __init__(self, blocks: Sequence[int] | None = None) -> None:
-        """`blocks`: the first port of each block to choose from; by default, all usable ones."""
+        """Choose from `blocks`, given by their first ports, or by default from all usable ones."""
         self._blocks = blocks
         self._reservations: list[socket.socket] = []
         self._ports: list[int] = []
@@ -61,7 +64,7 @@ class PortPool:
         os.register_at_fork(after_in_child=self._ports.clear)
 
     def take(self) -> int:
-        """Return an unused port, another one at each call. Raises `Unfinished` if none is left."""
+        """Return a different unused port at each call. Raises `Unfinished` if none is left."""
         with self._lock:
             while True:
                 if not self._ports:
@@ -79,7 +82,8 @@ class PortPool:
 
     def _reserve_block(self) -> None:
         blocks = self._blocks or usable_blocks(*ephemeral_range())
-        # In random order, so that clients left over from an ended process seldom meet a new server.
+        # Clients of a process that has ended may still be connecting to its ports. Try the blocks
+        # in random order, so that those clients seldom reach a new server.
         for first in secrets.SystemRandom().sample(blocks, len(blocks)):
             reservation = socket.socket()
             if _bind(reservation, ("127.0.0.1", first)):

@@ -31,8 +31,7 @@ _SYSTEM_USER: Final = "postgres"
 
 
 def binaries() -> Path | None:
-    """Return the folder of PostgreSQL's programs; that of the newest version, if there are
-    several."""
+    """Return the folder of the newest PostgreSQL's programs, or None if none is installed."""
     found = sorted(_DEBIAN.glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     if found:
         return found[-1].parent
@@ -41,7 +40,7 @@ def binaries() -> Path | None:
 
 
 class PostgresServer:
-    """One server and its databases. It runs until the block ends."""
+    """A PostgreSQL server and its databases, which run for the duration of a `with` block."""
 
     def __init__(self, binaries: Path, *, password: str | None = None) -> None:
         """Create the data directory. The user `USER` gets `password`, or a random one."""
@@ -72,7 +71,7 @@ class PostgresServer:
 
     @property
     def data(self) -> Path:
-        """Its data directory."""
+        """The server's data directory."""
         return self.directory / "data"
 
     def configure(self, **settings: str) -> None:
@@ -91,7 +90,8 @@ class PostgresServer:
         """Start the server, and wait until it accepts connections."""
         deadline = time.monotonic() + _START_TIMEOUT
         while not self._try_to_start(deadline):
-            # Children of a server that was killed hold its memory until they notice.
+            # After a server was killed, its children hold its shared memory until they notice. A
+            # new server can't start before that, so retry.
             time.sleep(0.1)
 
     def _initialise(self) -> None:
@@ -166,8 +166,8 @@ class PostgresServer:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(_END_TIMEOUT)
             if process.poll() is None:
-                # The server waits a minute for a client that has connected just now and says
-                # nothing.
+                # The server would wait a minute for a client that has just connected and sent
+                # nothing. So terminate the server's children directly.
                 for pid in descendants(process.pid):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGTERM)

@@ -44,7 +44,7 @@ LAUNCH: Final = launcher(signal.SIGKILL)
 
 
 class Place(NamedTuple):
-    """A host where processes run, as the others on this machine see it."""
+    """A host on which processes run: its address, and how to run a command there."""
 
     address: str = "127.0.0.1"
     enter: tuple[str, ...] = ()
@@ -55,7 +55,7 @@ HERE: Final = Place()
 
 
 def _without_settings(base: Mapping[str, str]) -> dict[str, str]:
-    """`base` without the CIPHERMQ_ variables, which are for another deployment."""
+    """Return `base` without the CIPHERMQ_ variables, which belong to another deployment."""
     return {name: base[name] for name in base if not name.startswith("CIPHERMQ_")}
 
 
@@ -82,7 +82,7 @@ class CommandProcess:
     ) -> None:
         self.name = name
         self.log = log
-        """The file with its output; processes of the same name append to it."""
+        """The file with the process's output. Processes of the same name append to one file."""
         self._before = log.stat().st_size if log.exists() else 0
         command = [sys.executable, "-I", "-S", "-c", LAUNCH, str(os.getpid())]
         command += [*place.enter, sys.executable, "-m", module, *words]
@@ -92,14 +92,14 @@ class CommandProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                # Its default HTTP port may be in use by a production broker.
+                # Turn HTTP off by default, because a production broker may be using that port.
                 env=_without_settings(os.environ) | {"CIPHERMQ_HTTP__ADDRESS": "", **environment},
                 start_new_session=True,  # Ctrl-C should only reach the parent
             )
 
     @property
     def pid(self) -> int:
-        """The process id, which is the command's, since the launcher executes it."""
+        """The command's process id. The launcher replaces itself with the command."""
         return self._popen.pid
 
     @property
@@ -179,8 +179,8 @@ class TemporaryDeployment:
     ) -> None:
         """Make the deployment in the new directory `directory`, without passphrases.
 
-        `plans`: the token for the keys of some clients. `hosts`: further names and addresses in the
-        broker's certificate.
+        `plans` maps a client's name to the token that keeps its keys. `hosts` lists further names
+        and addresses for the broker's certificate.
         """
         self.directory = directory
         self.port = port
@@ -222,8 +222,10 @@ class TemporaryDeployment:
         place: Place = HERE,
         module: str = "ciphermq",
     ) -> CommandProcess:
-        """Start `ciphermq` with the arguments `words`, as `identity` if given; `settings` are
-        environment variables. `module`: another one that runs the command."""
+        """Start `ciphermq` with the arguments `words`, as `identity` if that is given.
+
+        `settings` holds further environment variables. `module` is the module for ``python -m``.
+        """
         environment = {
             HOME_VARIABLE: str(self.deployment.home),
             "SQLITE_TMPDIR": str(self.directory),  # a kill can leave a file of SQLite behind
@@ -276,7 +278,8 @@ class TemporaryDeployment:
         )
 
     def _wait(self, what: str, prefix: str, good: Callable[[Rows], bool], fault: str) -> None:
-        """Wait until one of the broker's lists is `good`."""
+        """Wait until `good` accepts the rows of the broker's list `what`, or raise
+        `WaitTimeout`."""
 
         async def listed() -> None:
             async with self._connect(ADMINISTRATOR) as client:
@@ -291,16 +294,17 @@ class TemporaryDeployment:
             raise WaitTimeout(f"{fault} after {START_TIMEOUT:g} s") from None
 
     def _connect(self, name: str) -> ConnectContext:
-        # Waits, because a broker that was just killed is restarting. URL and passphrase are given,
-        # so that environment variables don't apply.
+        # The broker may be restarting after a kill, so wait for it. The URL and the passphrase are
+        # passed explicitly, so that environment variables don't apply.
         identity = self.deployment.identity(name)
         return ciphermq.connect(self.url, identity=identity, passphrase="", wait=START_TIMEOUT)
 
 
 def descendants(pid: int) -> list[int]:
-    """The processes that this one has started, and those that they have started.
+    """Return the ids of all descendants of the process `pid`.
 
-    Empty on a system without /proc. Callers use it only to clean up what a killed server leaves.
+    The list is empty on a system without /proc. That is acceptable, because callers use it only to
+    clean up after a killed server.
     """
     found = []
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
@@ -315,5 +319,5 @@ atexit.register(_PORTS.close)
 
 
 def free_port() -> int:
-    """Return a loopback port that stays free until this process ends, another one at each call."""
+    """Return a different loopback port at each call. It is reserved until this process ends."""
     return _PORTS.take()

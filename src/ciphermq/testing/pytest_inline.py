@@ -2,7 +2,8 @@
 
     pytest_plugins = ["ciphermq.testing.pytest_inline"]
 
-Each test gets a broker of its own. Another broker takes what wider fixtures send.
+Each test gets a broker of its own. One more broker receives the messages that are sent outside of
+tests, such as by fixtures of a wider scope.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ pytest_plugins = ["ciphermq.testing.pytest"]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Cover imports and fixtures of any scope, whatever their order."""
+    """Start a broker for the whole run, which serves imports and fixtures of any scope."""
     config.add_cleanup(InlineBroker().start().stop)
 
 
 @pytest.fixture(autouse=True)
 def _ciphermq_inline_in_each_test(ciphermq_inline: InlineBroker) -> None:
-    """Open the test's broker before its other fixtures, so that it lists their messages."""
+    """Open the test's broker before the test's other fixtures, so that it records their sends."""

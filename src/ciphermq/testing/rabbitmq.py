@@ -31,7 +31,7 @@ _END_TIMEOUT: Final = 60.0
 
 
 class RabbitNode:
-    """One node. It runs until the block ends."""
+    """A RabbitMQ node, which runs for the duration of a `with` block."""
 
     def __init__(
         self,
@@ -43,11 +43,13 @@ class RabbitNode:
         place: Place = HERE,
         prefix: Path | None = None,
     ) -> None:
-        """`directory` must not exist yet. Raises `UsageError` when RabbitMQ is not installed.
+        """Prepare a node in `directory`, which must not exist yet.
 
-        `beside`: a running node whose cluster it joins, in a directory and of a name of its own.
-        `settings`: further lines of rabbitmq.conf. `prefix`: where another RabbitMQ than Debian's
-        is installed, with its Erlang.
+        `beside` is a running node whose cluster this node joins. Each node needs its own directory
+        and name. `settings` holds further lines for rabbitmq.conf. `prefix` is the installation of
+        another RabbitMQ and its Erlang, to use instead of Debian's.
+
+        Raises `UsageError` if RabbitMQ is not installed.
         """
         if not SERVER.exists():
             raise UsageError(
@@ -57,7 +59,7 @@ class RabbitNode:
         self.name = name
         self.place = place
         self.prefix = prefix
-        """Changing it before a start upgrades the node."""
+        """The installation to run. Changing this before a start upgrades the node."""
         self.port, self.management, self._distribution = (free_port() for _ in range(3))
         self._beside = beside
         self._settings = dict(settings or {})
@@ -87,7 +89,7 @@ class RabbitNode:
         return f"{self.name}@{'localhost' if self.place is HERE else self.place.address}"
 
     def url(self, vhost: str = "/", port: int | None = None) -> str:
-        """The node's address, or that of a proxy in front of it at `port`."""
+        """Return the node's URL. With `port`, return the URL of a proxy that listens there."""
         login = f"{USER}:{self.password}"
         where = f"{self.place.address}:{port or self.port}"
         return f"amqp://{login}@{where}/{quote(vhost, safe='')}"
@@ -108,13 +110,13 @@ class RabbitNode:
     def start(self) -> None:
         """Start the node, and return when it serves.
 
-        The kernel ends it with the thread that calls this.
+        The kernel kills the node when the calling thread ends.
         """
         self.launch()
         self.wait_until_ready()
 
     def launch(self) -> None:
-        """Run, and return at once, so that several nodes can start at the same time."""
+        """Start the node without waiting for it, so that several nodes can start at once."""
         self._write_files()
         if not self._processes and (self._beside is None or self.place is not self._beside.place):
             self._launch("epmd", "-port", str(self._mapper_port), "-address", self.place.address)
@@ -132,9 +134,9 @@ class RabbitNode:
             time.sleep(0.1)
 
     def kill(self) -> None:
-        """Kill the server with SIGKILL, and what it has started; `start` restarts it."""
+        """Kill the server and its descendants with SIGKILL. `start` restarts the server."""
         process = self._processes.pop()
-        # Another process may have the pid of one that has ended.
+        # If the server has ended already, its pid may now belong to another process.
         started = descendants(process.pid) if process.poll() is None else []
         kill_and_wait(process)
         for pid in started:
@@ -158,11 +160,11 @@ class RabbitNode:
 
     @property
     def pid(self) -> int:
-        """The process id of the server, since its script becomes the server."""
+        """The server's process id. The start script replaces itself with the server."""
         return self._processes[-1].pid
 
     def stop(self) -> None:
-        """Kill it for good."""
+        """Kill all of the node's processes, including its port mapper (epmd)."""
         while self._processes:
             self.kill()
 
@@ -221,7 +223,7 @@ class RabbitNode:
             "RABBITMQ_CONFIG_FILE": str(here / "rabbitmq.conf"),
             "RABBITMQ_ADVANCED_CONFIG_FILE": str(here / "advanced.config"),
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"-kernel inet_dist_use_interface {interface}",
-            # Its script then becomes the server, and does not watch over it.
+            # With this, the start script replaces itself with the server instead of supervising it.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
         with (here / "output").open("ab") as output:

@@ -1,7 +1,8 @@
 """Keeps CipherMQ on the real clock while a test sets its own with freezegun or time-machine.
 
-OpenSSL checks certificates by the real clock, and no timeout would end on a frozen one. Only the
-time of day follows time-machine into the near future, which is how a test ends a message's delay.
+OpenSSL checks certificates against the real clock, and no timeout would ever expire on a frozen
+clock. There is one exception: if time-machine moves the time of day into the near future, CipherMQ
+follows it. That is how a test skips a message's delay.
 """
 
 from __future__ import annotations
@@ -22,23 +23,27 @@ _MONOTONIC: Final = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 """The clock behind `time.monotonic`, on macOS and elsewhere."""
 
 _MOST_AHEAD_NS: Final = limits.CLOCK_SKEW * 10**9
-"""After a longer jump, a connected client would take its own clock for wrong."""
+"""How far ahead CipherMQ follows time-machine. After a longer jump, a connected client would
+conclude that its own clock is wrong.
+"""
 
 
 def monotonic() -> float:
-    """The real `time.monotonic`. Neither library changes what `clock_gettime` says of it."""
+    """Return the real `time.monotonic`, through `clock_gettime`, which neither library fakes for
+    this clock.
+    """
     return time.clock_gettime(_MONOTONIC)
 
 
 class RealClockLoop(asyncio.SelectorEventLoop):
-    """An event loop whose timers go on under a frozen clock."""
+    """An event loop whose timers keep running while the test's clock is frozen."""
 
     def time(self) -> float:
         return monotonic()
 
 
 class _RealTime:
-    """The module `time`, without what the two libraries do to it."""
+    """The module `time`, without the patches of freezegun and time-machine."""
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(time, name)
@@ -51,7 +56,7 @@ class _RealTime:
         def real(*args: object) -> object:
             try:
                 return getattr(escape.time, name)(*args)
-            except ValueError:  # the clock is not set now
+            except ValueError:  # time-machine is not active now
                 return found(*args)
 
         return real
@@ -65,7 +70,8 @@ class _TestTime(_RealTime):
 
     def time_ns(self) -> int:
         real: int = _REAL.time_ns()
-        # freezegun, which gives some threads the real time, doesn't replace this function.
+        # freezegun gives some threads the real time, so its time must not be followed. It doesn't
+        # patch this function, which therefore shows only time-machine's time.
         shown = time.clock_gettime_ns(time.CLOCK_REALTIME)
         return shown if 0 < shown - real < _MOST_AHEAD_NS else real
 
@@ -80,8 +86,11 @@ _users = 0
 
 @contextmanager
 def real_date_classes() -> Iterator[None]:
-    """Undo freezegun's classes for the block. cryptography remembers the `datetime` class at its
-    first certificate, and with freezegun's it would refuse the dates of all later tests."""
+    """Restore the real `datetime` and `date` classes for the block, if freezegun is loaded.
+
+    cryptography caches the `datetime` class when it makes its first certificate. If it cached
+    freezegun's class, it would refuse the dates of all later tests.
+    """
     if (api := sys.modules.get("freezegun.api")) is None:
         yield
         return
@@ -91,7 +100,10 @@ def real_date_classes() -> Iterator[None]:
 
 @contextmanager
 def in_use() -> Iterator[None]:
-    """Make the real clock CipherMQ's, unless it runs on a simulated one. Blocks may overlap."""
+    """Make CipherMQ use the real clock during the block, unless it runs on a simulated clock.
+
+    Blocks may overlap.
+    """
     global _users
     with _lock:
         _users += 1

@@ -46,7 +46,7 @@ class ServiceThread:
         self.service = service
         self.handler_errors: list[Exception] = []
         self.failed: set[tuple[str, str]] = set()
-        """The queue and the broker id of each message that has caused one of them."""
+        """The queue and the broker id of each message on which a handler has failed."""
         self._failure: BaseException | None = None
         self._runner: ServiceRunner | None = None
         begun = threading.Event()
@@ -78,12 +78,12 @@ class ServiceThread:
         self.handler_errors.append(error)
 
     def why_not_ready(self) -> str | None:
-        """Raises the error that has ended the service."""
+        """Return why the service is not ready, or None. If it has failed, raise its error."""
         self.check()
         return self.service.why_not_ready()
 
     def check(self) -> bool:
-        """Whether the service runs. Raises the error that has ended it, once."""
+        """Return whether the service is running. If it has failed, raise its error, once."""
         running = self._thread.is_alive()
         if (failure := self._failure) is not None:
             self._failure = None
@@ -99,7 +99,7 @@ class ServiceThread:
 
 
 def wait_while(reason: Callable[[], str | None], timeout: float) -> None:
-    """Wait until there is no reason to, or raise `WaitTimeout` with the last one."""
+    """Wait until `reason` returns None, or raise `WaitTimeout` with the last reason it gave."""
     deadline = real_clock.monotonic() + timeout
     while (found := reason()) is not None:
         if real_clock.monotonic() >= deadline:
@@ -116,7 +116,7 @@ def why_busy(
     *,
     allow_errors: bool,
 ) -> str | None:
-    """What the services still have to do; None: nothing."""
+    """Return what the services still have to do, or None if they are idle."""
     if not (threads or others):
         raise UsageError("no service runs: call the broker's `run`, or name the services")
     services = [*(each.service for each in threads if each.check()), *others]
@@ -132,7 +132,7 @@ def why_busy(
             raise thread.handler_errors.pop(0)
         if allow_errors:
             thread.handler_errors.clear()
-    # A handler may have added to an Outbox after that was looked at.
+    # A handler that ran during these checks may have added to an Outbox that was already checked.
     if reason is None and calls != [each.metrics.calls for each in runners.values()]:
         return "the handlers are still busy"
     return reason
@@ -141,7 +141,11 @@ def why_busy(
 def _work_left(
     runners: dict[str, ServiceRunner], admin: sync.Client, transactions: OpenTransactions
 ) -> Iterator[str]:
-    """Looks in the direction in which messages move, so that none is missed on its way."""
+    """Yield a description of each piece of unfinished work.
+
+    The checks follow a message's path (transaction, Outbox, queue, handler), so that a message that
+    moves on in the meantime is not missed.
+    """
     queues = [queue for runner in runners.values() for queue in runner.queues]
     for name, runner in runners.items():
         if transactions.may_have_message(runner.database):

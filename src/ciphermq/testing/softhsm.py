@@ -26,7 +26,7 @@ _CONFIG_VARIABLE: Final = "SOFTHSM2_CONF"
 
 
 class SoftToken:
-    """A token in `directory`, which this process and its child processes find."""
+    """A token in `directory`, which is visible to this process and its children."""
 
     def __init__(self, directory: Path, label: str = "CipherMQ") -> None:
         """Make the token. Raises `UsageError` if SoftHSM is not installed."""
@@ -47,8 +47,10 @@ class SoftToken:
         self.token = _make(TokenAddress(module, label), self.pin_file)
 
     def plan(self, *, signing: bool = False) -> TokenPlan:
-        """The plan for an identity that keeps its receiving key on the token, and with `signing`
-        also its certificate's key."""
+        """Return the plan for an identity that keeps its receiving key on the token.
+
+        With `signing`, the certificate's key is kept on the token too.
+        """
         return TokenPlan(token=self.token, pin_source=f"file:{self.pin_file}", signing=signing)
 
 

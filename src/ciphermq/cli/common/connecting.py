@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 def load_identity(access: ConnectionOptions, *, administers: bool = False) -> Identity:
-    """Open the selected identity and its keys; what expires soon is printed to standard error.
+    """Open the selected identity and its keys, and print its warnings, such as of an expiry.
 
     With `administers`, the default is the administrator's identity, if it is on this machine.
     """
@@ -104,8 +104,10 @@ async def _connect(access: ConnectionOptions, identity: Identity, wait: float) -
 
 
 def administer(access: ConnectionOptions, work: Callable[[Client], Awaitable[T]]) -> T:
-    """Connect and return the result of `work`. The default identity is the administrator's, if it
-    is on this machine."""
+    """Connect to the broker, and return the result of `work`.
+
+    The default identity is the administrator's, if that identity is on this machine.
+    """
     identity = load_identity(access, administers=True)
 
     async def connect_and_work() -> T:
@@ -116,7 +118,7 @@ def administer(access: ConnectionOptions, work: Callable[[Client], Awaitable[T]]
 
 
 def ask(access: ConnectionOptions, kind: type[Request], **members: Any) -> Any:
-    """Send a request of `kind` by `administer`, and return the answer. A refusal is raised."""
+    """Send a request of `kind` through `administer`, and return the answer or raise the refusal."""
     return administer(access, lambda client: client.ask(kind, **members))
 
 

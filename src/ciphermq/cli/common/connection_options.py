@@ -69,8 +69,10 @@ def _access(
 def with_access(
     command: Callable[..., None], *, identity: Any = IdentityOption
 ) -> Callable[..., None]:
-    """Add the connection options to `command`, which gets them as its first parameter, a
-    `ConnectionOptions`."""
+    """Add the connection options to `command`.
+
+    The command receives the options in its first parameter, as one `ConnectionOptions`.
+    """
     signature = inspect.signature(command, eval_str=True)
     own = list(signature.parameters.values())[1:]
     options = dict(inspect.signature(_access, eval_str=True).parameters)

@@ -47,14 +47,16 @@ _STATUSES: Final[tuple[tuple[type[errors.CipherMQError], int], ...]] = (
     (errors.CertificateError, TRUST),
     (errors.IdentityError, USAGE),
     (errors.InboxError, STORED),
-    # A token may come back, so a service manager may retry. A refused PIN (status 2) stays wrong.
+    # A missing token may come back, so a service manager may retry on this status. A refused PIN
+    # stays wrong, and has status 2.
     (errors.TokenAway, CONNECTION),
     (errors.KeyServiceFailed, CONNECTION),
     (errors.Refused, REFUSED),
     (errors.TransportError, CONNECTION),
     (errors.RemoteProtocolError, CONNECTION),
     (errors.KeyRecordError, TRUST),
-    # A sender's own batch: one that a receiver refuses as too large goes to the dead letters.
+    # Only a sender gets this error. If a receiver finds a batch too large, the batch becomes a dead
+    # letter instead.
     (errors.BatchTooLarge, USAGE),
     (errors.BatchError, TRUST),
     (errors.ReceiverFault, TRUST),
@@ -74,7 +76,7 @@ class Ending:
 
 
 def exit_status(error: errors.CipherMQError) -> int:
-    """The exit status for an error, which tells a script what kind it was."""
+    """Return the exit status for `error`, from which a script can tell the kind of error."""
     return next((status for kind, status in _STATUSES if isinstance(error, kind)), OTHER)
 
 
@@ -92,7 +94,7 @@ def _show_usage_error(error: TyperException, *, as_json: bool) -> None:
     if type(error).__name__ == "NoArgsIsHelpError":  # typer doesn't export this class
         print(error.format_message())
         return
-    # typer leaves the name that pydantic gives each ValueError in some messages.
+    # pydantic prefixes each ValueError with "Value error", and typer leaves that in some messages.
     message = error.format_message().rstrip(".").replace(": Value error, ", ": ")
     context: typer.Context | None = getattr(error, "ctx", None)
     command = context.command_path if context is not None else "ciphermq"

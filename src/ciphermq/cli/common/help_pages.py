@@ -1,8 +1,9 @@
 """Writes each command's help as plain text that reads well at 80 columns.
 
-Typer's own help is a table whose columns leave less than half of such a line for the text. It also
-shows Python's types, as in ``<int range> [x>=1]``, and removes the backticks around commands. So
-this module passes Typer's description of each option, without these, to its plain formatter.
+Typer's own help is a table whose columns leave less than half of an 80-column line for the text.
+That help also shows Python's types, as in ``<int range> [x>=1]``, and removes the backticks around
+commands. So this module takes Typer's description of each option, removes the types and ranges, and
+passes the result to Typer's plain formatter.
 """
 
 from __future__ import annotations
@@ -25,17 +26,19 @@ _PLACEHOLDERS: Final = {
     "dir": "DIR",
     "directory": "DIR",
 }
-"""What the help calls a value, by Typer's name for its type. That name depends on the version."""
+"""Maps Typer's name for a type to the help's placeholder. Typer's names vary between versions."""
 
 _RANGE: Final = re.compile(r"(; )?([\d.]+<=?x<=?[\d.]+|x[<>]=?[\d.]+)(?=[;\]])")
-"""A number's range in an option's description. The error for a wrong value names the range."""
+"""Matches a number's range in an option's description. The help omits the range, because the error
+for a wrong value states it.
+"""
 
 _UNBREAKABLE_HYPHEN: Final = "\u2011"
 """Stands for "-" while lines are wrapped, so that an option's name stays on one line."""
 
 
 class PlainHelpGroup(typer.core.TyperGroup):
-    """The top command. It makes this module write its own help and that of all subcommands."""
+    """The top-level command, which installs this module's help for itself and all subcommands."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)

@@ -64,7 +64,7 @@ SuiteOption = Annotated[
 
 
 def suite_named(name: str | None) -> Suite | None:
-    """The suite that ``--suite`` names; None: it names none."""
+    """Return the suite that ``--suite`` names, or None if the option was not given."""
     from ciphermq.protocol.suites import Suite
 
     if name is None:
@@ -85,9 +85,13 @@ def unlock_authority(deployment: Deployment, passphrase_file: Path | None) -> Au
 def open_authority(
     deployment: Deployment, passphrase_file: Path | None, *, mounts: Path | None = None
 ) -> Authority:
-    """Open the CA for a command that signs. `mounts`: a further directory that gets its CRLs."""
+    """Open the CA for a command that signs.
+
+    `mounts` is a further directory in which the CA's CRLs are installed.
+    """
     authority = unlock_authority(deployment, passphrase_file)
-    # This must not stop the timer, whose user may have only the CA. `glob` finds nothing then.
+    # The renewal timer may run as a user who can read only the CA. That must not stop the timer, so
+    # only warn. `glob` then finds nothing.
     if deployment.identities.is_dir() and not os.access(deployment.identities, os.R_OK | os.X_OK):
         typer.echo(f"warning: the CRLs in {deployment.identities} can't be read", err=True)
     places = [deployment.server, deployment.admin, *deployment.identities.glob("*")]
@@ -96,8 +100,11 @@ def open_authority(
 
 
 def _catch_up(authority: Authority, directories: list[Path]) -> None:
-    """Take over the later CRLs in `directories`, which a CA from a backup has forgotten. Its next
-    CRL would otherwise replace them, and undo their revocations."""
+    """Merge into the CA any CRLs in `directories` that it has signed but no longer knows.
+
+    That happens when the CA was restored from a backup. The CA's next CRL would otherwise replace
+    those CRLs, and undo their revocations.
+    """
     from ciphermq.client.identity import files
     from ciphermq.crypto.pki import crl_file
 
@@ -120,10 +127,10 @@ def _catch_up(authority: Authority, directories: list[Path]) -> None:
 
 
 def _warn_of_slow_clock(crls: list[RevocationList]) -> None:
-    """Warn if the CA has signed one of `crls` later than now.
+    """Warn if one of `crls` is dated in the future by this machine's clock.
 
-    The command goes on. Its clock may have been ahead and be right now, which only a new CRL
-    repairs, and a revocation must not wait.
+    This is only a warning, for two reasons. The clock may have been ahead earlier and be right now,
+    and only a new CRL repairs that. Also, a revocation must not be delayed.
     """
     from ciphermq.crypto.pki import dates
 
@@ -139,8 +146,10 @@ def _warn_of_slow_clock(crls: list[RevocationList]) -> None:
 
 
 def check_new(path: Path) -> Path:
-    """Return `path`, or raise `UsageError` if it exists. Commands call this before they make
-    anything."""
+    """Return `path`, or raise `UsageError` if it exists.
+
+    Commands call this before they create anything.
+    """
     if path.exists():
         raise UsageError(f"{path} exists; nothing is overwritten: name another file")
     return path
@@ -151,7 +160,8 @@ def write_new(path: Path, data: bytes) -> None:
     from ciphermq._common import disk
 
     try:
-        # The broker must not get an identity that root exports while it is in its directory.
+        # Root may export an identity into the broker's directory. The broker must not be able to
+        # read that file, so don't hand the file over to the directory's owner.
         disk.write_file(path, data, hand_over=False)
     except FileExistsError:
         check_new(path)
@@ -166,8 +176,7 @@ def describe(path: Path) -> dict[str, Any]:
 
 
 def home_option(home: Path | None) -> str:
-    """The option ``--home DIR`` for a suggested command; empty when the command finds `home`
-    without it."""
+    """Return ``--home DIR`` for a suggested command, or "" if the command doesn't need it."""
     if home is None or os.environ.get(HOME_VARIABLE) == str(home):
         return ""
     return f" --home {shlex.quote(str(home))}"

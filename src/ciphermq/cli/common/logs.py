@@ -1,4 +1,4 @@
-"""The log of a command that runs for long."""
+"""Sets up logging for long-running commands."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ def logging_to_stderr() -> Iterator[None]:
     logger, handler = logging.getLogger(ROOT), _console()
 
     def is_not_printed(_: logging.LogRecord) -> bool:
-        # Asked for each record, because an application may set up its logging at any time.
+        # This is checked for each record, because an application may set up its logging at any
+        # time.
         others = {*logger.handlers, *(logging.root.handlers if logger.propagate else ())}
         streams = [getattr(each, "stream", None) for each in others - {handler}]
         return sys.stderr not in streams and sys.stdout not in streams
@@ -39,9 +40,11 @@ def logging_to_stderr() -> Iterator[None]:
 def showing_application_log() -> Iterator[None]:
     """Print what an application logs at INFO and above, unless it sets up logging itself.
 
-    A handler on the root logger would make the application's `logging.basicConfig` do nothing.
+    This uses `logging.lastResort`, because a handler on the root logger would make the
+    application's `logging.basicConfig` do nothing.
     """
-    if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe would get `print`'s lines hours later
+    # Output to a pipe is buffered, so the lines of `print` could otherwise appear hours later.
+    if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
     former = logging.lastResort, logging.root.level
     logging.lastResort = _console()
@@ -54,7 +57,10 @@ def showing_application_log() -> Iterator[None]:
 
 
 def log_service_failure(error: Exception) -> None:
-    """Log an error only for the application's handlers and tracker: the command prints it."""
+    """Log `error` for the application's log handlers and error tracker, without printing it.
+
+    The command prints the error itself.
+    """
     _enable_loggers()
     logger = logging.getLogger(ROOT)
     handler = logging.NullHandler()  # without any handler, the record would be printed
@@ -66,7 +72,8 @@ def log_service_failure(error: Exception) -> None:
 
 
 def _enable_loggers() -> None:
-    """By default, `logging.config.dictConfig` disables every logger that exists already."""
+    """Re-enable CipherMQ's loggers: `logging.config.dictConfig` disables existing ones by
+    default."""
     for name, each in list(logging.root.manager.loggerDict.items()):
         if name.partition(".")[0] == ROOT and isinstance(each, logging.Logger):
             each.disabled = False

@@ -29,8 +29,10 @@ class _NoticeHandler(logging.Handler):
 
 @contextmanager
 def printing_notices() -> Iterator[None]:
-    """Within the block, print when the client waits for a token or the broker, and when that is
-    back: nothing else would explain why the command has stopped."""
+    """Within the block, print when the client starts or stops waiting for a token or the broker.
+
+    Nothing else would tell the user why the command has stalled.
+    """
     handler = _NoticeHandler()
     loggers = [logging.getLogger(name) for name in _LOGGERS]
     former = [logger.level for logger in loggers]
@@ -46,7 +48,7 @@ def printing_notices() -> Iterator[None]:
 
 
 def notify(text: str) -> None:
-    """Print a line to standard error. It may quote text from a broker."""
+    """Print a line to standard error, escaped because it may quote text from a broker."""
     # Sending and receiving must go on when standard error has no reader any more.
     with suppress(OSError):
         print(printable(f"ciphermq: {text}"), file=sys.stderr, flush=True)

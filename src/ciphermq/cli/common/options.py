@@ -14,11 +14,13 @@ from ciphermq.errors import UsageError
 
 
 def complete_identities(ctx: typer.Context, incomplete: str) -> list[str]:
-    """The names of identities on this machine that begin with `incomplete`, for shell completion.
-    This must not print or raise anything."""
+    """Return the names of local identities that begin with `incomplete`, for shell completion.
+
+    This must not print or raise anything.
+    """
     from ciphermq.client.identity import lookup
 
-    # From --home or the environment; options behind the cursor are not parsed yet.
+    # The home comes from --home or the environment. Options after the cursor are not parsed yet.
     home = ctx.params.get("home")
     try:
         # Typer 0.28 passes text here, later versions a path.
@@ -98,7 +100,7 @@ class DefaultsToList(typer.core.TyperGroup):
 
 
 def home_directory(home: Path | None) -> Path:
-    """The deployment directory that ``--home`` names, or the default if that is None."""
+    """Return the deployment directory that ``--home`` names, or the default if `home` is None."""
     if home is not None:
         return textfile.with_home(home)
     here = Path()

@@ -45,9 +45,9 @@ def _plain(value: Any) -> Any:
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table, with numbers aligned to the right. Without rows only the header is printed.
 
-    On a narrow terminal, cells are wrapped between words, except in the first column, which names
-    a row. Users copy ids, addresses and times, so if the table fits only with a word cut in two,
-    each row is printed as fields instead.
+    On a narrow terminal, cells are wrapped between words. The first column names the row, and is
+    never wrapped. Users copy ids, addresses and times, so a word is never cut in two: if the table
+    doesn't fit otherwise, each row is printed as a list of fields instead.
     """
     from rich.console import Console
     from rich.table import Table
@@ -106,7 +106,9 @@ def _wrapped(cell: str, width: int) -> str:
 
 
 def print_note(note: str) -> None:
-    """Print a remark on a listing, if there is one, on standard error, which no script parses."""
+    """Print a remark about a listing, unless it is empty, to standard error, which no script
+    parses.
+    """
     if note:
         sys.stdout.flush()
         print(printable(f"ciphermq: {note}"), file=sys.stderr)
@@ -128,12 +130,12 @@ def report(sentence: str, fields: Mapping[str, Any], *, as_json: bool) -> None:
 
 
 def counted(number: int, noun: str) -> str:
-    """``1 message``, ``2 messages``."""
+    """Return the number with the noun in the right form: ``1 message``, ``2 messages``."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def warn_of_pattern(key: str) -> None:
-    """Say on standard error which word of a routing key looks like a wildcard and is none."""
+    """Warn on standard error if a word of a routing key looks like a wildcard, but is not one."""
     for word in key.split("."):
         if word == ">" or (len(word) > 1 and ("*" in word or "#" in word)):
             said = (
@@ -159,8 +161,7 @@ def _is_number(cell: str) -> bool:
 
 
 def moment(milliseconds: int | None) -> str | None:
-    """Format milliseconds since 1970 as RFC 3339 in UTC; None for None and for 0, which means
-    never."""
+    """Format milliseconds since 1970 as RFC 3339 in UTC. Return None for None or 0 ("never")."""
     if not milliseconds:
         return None
     try:
@@ -171,7 +172,7 @@ def moment(milliseconds: int | None) -> str | None:
 
 
 Progress = Callable[[int, int | None], None]
-"""Called with the bytes done and the total; None when the total is not known."""
+"""A callback that gets the bytes done so far, and the total or None if that is unknown."""
 
 
 @contextmanager

@@ -24,8 +24,9 @@ _ATTEMPTS: Final = 3
 """How many times a user may type an existing passphrase."""
 
 _asked = False
-"""Whether the user has answered a prompt before: after that, text typed ahead comes from the user
-and not from a paste."""
+"""Whether a prompt has been shown already. From then on, waiting input is taken to be the user's
+typing and not a paste.
+"""
 
 IDENTITY_VARIABLE: Final = "CIPHERMQ_IDENTITY_PASSPHRASE"
 
@@ -60,7 +61,7 @@ NewIdentityPassphraseOption = Annotated[
 
 
 def read_passphrase_file(path: Path) -> str:
-    """Read the first line of `path` that is not blank, without its end."""
+    """Return the first line of `path` that is not blank, without its line ending."""
     try:
         with textfile.open_text(textfile.with_home(path)) as file:
             return textfile.first_line(file)
@@ -75,8 +76,7 @@ def read_passphrase_file(path: Path) -> str:
 
 
 def given_passphrase(path: Path | None) -> str | None:
-    """The passphrase from the option or the environment, without asking; None when neither has
-    one."""
+    """Return the passphrase from the file or the environment, or None. This never prompts."""
     if path is not None:
         return read_passphrase_file(path)
     return key_service.from_environment(PASSPHRASE_VARIABLE)
@@ -92,7 +92,7 @@ def given_for_identity(file: Path | None) -> str | None:
 def existing(
     file: Path | None, what: str, *, needed: bool, given: Given = given_passphrase
 ) -> str | None:
-    """The passphrase that opens `what`; None when it is not `needed`."""
+    """Return the passphrase that opens `what`, or None if it is not `needed`."""
     if not needed:
         return None
     phrase = given(file)
@@ -105,8 +105,8 @@ def unlock(
     """Call `open_with` with the passphrase of `what`, or with None when it is not `needed`, and
     return its result.
 
-    A user who mistypes the passphrase is asked again. A file or the environment would give the same
-    one again.
+    A user who mistypes the passphrase is asked again. A wrong passphrase from a file or the
+    environment fails at once, because a retry would read the same value.
     """
     phrase = given_passphrase(file) if needed else None
     if needed and phrase is None:
@@ -129,7 +129,7 @@ def unlock(
 
 
 def _source(file: Path | None) -> str:
-    """Where `given_passphrase` has found a passphrase."""
+    """Describe where `given_passphrase` found its passphrase, for an error message."""
     if file is not None:
         return f"the first line of {file}"
     command = f"{PASSPHRASE_VARIABLE}_COMMAND"
@@ -139,7 +139,7 @@ def _source(file: Path | None) -> str:
 
 
 def new_for_ca(file: Path | None) -> str:
-    """The passphrase to encrypt the CA's key with."""
+    """Return a new passphrase for the CA's key, and prompt for one if none is given."""
     given = given_passphrase(file)
     if given is not None:
         return given
@@ -147,14 +147,16 @@ def new_for_ca(file: Path | None) -> str:
 
 
 def new(file: Path | None, what: str, *, given: Given = given_passphrase) -> str | None:
-    """The passphrase to encrypt `what` with; None when none is given or typed."""
+    """Return a new passphrase for `what`, or None if none is given or typed."""
     phrase = given(file)
     return phrase if phrase is not None else _ask_optional(what)
 
 
 def warn_unprotected(keys: str) -> None:
-    """Say on standard error that new keys have no passphrase, if nobody could be asked for one. At
-    a terminal, the user has chosen that."""
+    """Warn that new keys have no passphrase, if there was no terminal to ask for one.
+
+    At a terminal there is no warning, because the user has chosen to go without a passphrase.
+    """
     if not sys.stdin.isatty():
         typer.echo(
             f"warning: {keys} have no passphrase: none was given, and there is no terminal to ask "
@@ -174,8 +176,10 @@ def _ask(prompt: str, *, confirm: bool = False) -> str:
 
 
 def _ask_optional(what: str) -> str | None:
-    """Ask for a passphrase. Without a terminal, or after an empty line, there is none: then only
-    the files' permissions protect them."""
+    """Ask for a new passphrase. Return None if there is no terminal or the answer is empty.
+
+    Without a passphrase, only file permissions protect the keys.
+    """
     if not sys.stdin.isatty():
         return None
     question = f"New passphrase for {what} (empty: none)"

@@ -1,8 +1,9 @@
-"""Converts the plainest values of a command line without pydantic.
+"""Converts simple command-line values without loading pydantic.
 
-Typer converts every parameter with pydantic, even one that was not given, and loading that takes
-longer than all else that ``ciphermq send`` does. Whatever is not plain, and so every mistake, is
-still Typer's to convert. A test compares both for all parameters of all commands.
+Typer converts every parameter with pydantic, even one that was not given. Loading pydantic takes
+longer than everything else that ``ciphermq send`` does. Any value that is not simple, which
+includes every invalid one, is still left to Typer. A test compares the two conversions for all
+parameters of all commands.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ def convert_in(command: Any, parent: typer.Context | None = None) -> None:
     """Make the parameters of a parser, and of its subcommands, convert plain values here."""
     context = typer.Context(command, parent, **command.context_settings)
     for parameter in command.get_params(context):
-        if hasattr(parameter, "get_runtime_param"):  # another Typer converts as it likes
+        if hasattr(parameter, "get_runtime_param"):  # other versions of Typer are left alone
             parameter.get_runtime_param = _Conversion(parameter)
     for subcommand in getattr(command, "commands", {}).values():
         convert_in(subcommand, context)

@@ -32,7 +32,7 @@ class Protection(NamedTuple):
 
 
 def of_broker(settings: ServerSettings, tls: TlsState) -> list[Protection]:
-    """The protections that a broker's settings and certificate decide."""
+    """Return the protections that depend on a broker's settings and certificate."""
     access = settings.access
     return [
         *_of_certificate(tls.certificate, tls.verifier.revocation_lists, "--server"),
@@ -51,7 +51,10 @@ def of_broker(settings: ServerSettings, tls: TlsState) -> list[Protection]:
 
 
 def of_identity(path: Path, described: Mapping[str, Any]) -> list[Protection]:
-    """The protections of an identity; none while it has no certificate. Opens no private key."""
+    """Return an identity's protections, without opening its private keys.
+
+    The list is empty while the identity has no certificate.
+    """
     from ciphermq.client.identity import files
     from ciphermq.client.identity.directory import IdentityDirectory
     from ciphermq.protocol.suites import Suite
@@ -102,7 +105,7 @@ def of_identity(path: Path, described: Mapping[str, Any]) -> list[Protection]:
 
 
 def as_json(protections: Sequence[Protection]) -> dict[str, Any]:
-    """The field that `--json` adds: whether each protection is on."""
+    """Return the field that `--json` adds, which says whether each protection is on."""
     return {"protections": {each.name: each.on for each in protections}}
 
 
@@ -137,7 +140,8 @@ def _of_certificate(
             f"the certificate lasts at most {_SHORT_CERTIFICATE_DAYS} days",
             f"ciphermq ca enrol {holder} --days 30, then renew the certificate",
         ),
-        # Only the CA knows who is enrolled.
+        # Only the CA knows whether this holder is enrolled, so this shows whether the CA renews at
+        # all.
         Protection(
             "self_renewal",
             any(crl.grace_days is not None for crl in crls),

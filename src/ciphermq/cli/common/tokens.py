@@ -104,8 +104,11 @@ def pin(file: Path | None, what: str) -> Pin:
 
 
 def identity_pin(path: Path, file: Path | None) -> Pin | None:
-    """The PIN for the identity in directory `path`. None when it has no token, or when its settings
-    name the source of the PIN and `file` is not given."""
+    """Return the PIN of the token of the identity in `path`, or None if no PIN must be passed.
+
+    That is the case if the identity has no token, or if its settings name the PIN's source and
+    `file` is not given.
+    """
     from ciphermq.client.identity.files import IdentitySettings
     from ciphermq.crypto.keystore.pkcs11.pin import PROMPT
 
@@ -118,8 +121,10 @@ def identity_pin(path: Path, file: Path | None) -> Pin | None:
 def find_address(
     module: Path | None, token: str | None, *, wrapped: Wrapped | None = None
 ) -> TokenAddress:
-    """Find the selected token: by label or serial number, or else the one that opens `wrapped`, or
-    else the only one."""
+    """Return the address of the token whose label or serial number is `token`.
+
+    Without `token`, choose the token that can open `wrapped`, or else the only token there is.
+    """
     from ciphermq.crypto.keystore.pkcs11 import lookup
 
     path = str(module.absolute()) if module is not None else None
@@ -133,7 +138,7 @@ def open_token(
     *,
     wrapped: Wrapped | None = None,
 ) -> Token:
-    """The token that `find_address` finds, with its PIN."""
+    """Return the token that `find_address` selects, together with its PIN."""
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
     address = find_address(module, token, wrapped=wrapped)
@@ -148,7 +153,7 @@ def plan(
     signing_key: str | None,
     pin_source: str,
 ) -> TokenPlan | None:
-    """Plan which keys of a new identity are stored on a token; None when no token is named."""
+    """Plan which keys of a new identity go on a token. Return None if no token is named."""
     from ciphermq.client.identity.tokens import TokenPlan
     from ciphermq.crypto.keystore.pkcs11 import discovery
     from ciphermq.crypto.keystore.pkcs11.pin import check_source

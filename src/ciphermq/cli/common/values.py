@@ -25,9 +25,9 @@ class DurationParser:
     min: float = 0
     max: float = math.inf
     whole: bool = False
-    """The result is an `int`, and a duration that is no whole number of `unit` is refused."""
+    """Whether to return an `int`, and refuse a duration that is not a whole number of `unit`."""
     forever: bool = False
-    """``inf`` and ``forever`` are allowed."""
+    """Whether ``inf`` and ``forever`` are allowed."""
 
     __name__ = "duration"  # Typer reads a parser's name
 
@@ -63,7 +63,7 @@ class TimeParser:
     """Parses a time into a `datetime` with a time zone."""
 
     periods: bool = False
-    """``2027`` and ``2027-01`` are allowed, and mean the start of that period."""
+    """Whether ``2027`` and ``2027-01`` are allowed. They mean the start of that period."""
 
     __name__ = "time"
 
@@ -75,7 +75,7 @@ class TimeParser:
 
 @contextmanager
 def _as_bad_parameter() -> Iterator[None]:
-    """Raise a parser's error as Typer's, which adds the name of the option."""
+    """Turn a `UsageError` into Typer's `BadParameter`, so that Typer adds the option's name."""
     try:
         yield
     except UsageError as error:

@@ -1,13 +1,13 @@
 """Runs the command of ``ciphermq receive --exec`` for a message.
 
-Status 0 acknowledges the message. Any other status requeues it, and it goes to the dead letters
-after enough delivery attempts. After a crash between the command's end and the ack, the command
-runs again: this is at least once, even with an Inbox.
+Status 0 acknowledges the message. Any other status requeues the message, which becomes a dead
+letter after enough delivery attempts. If this process crashes between the command's end and the
+ack, the command runs again. So the guarantee is at least once, even with an Inbox.
 
 The command stays in this process group, so that a Ctrl-C or a kill of the group reaches both. If
 only this process is killed with SIGKILL, the command goes on.
 
-Payload and reply stay in memory: the content of sealed messages must not get onto this disk.
+The payload and the reply stay in memory, because decrypted content must not reach the disk.
 """
 
 from __future__ import annotations
@@ -57,8 +57,9 @@ class Command:
             `limits.PAYLOAD_IN_MEMORY`.
         """
         with ExitStack() as stack:
-            # Unlike a pipe, a file in memory needs no other side: the command need not read its
-            # input, and what it leaves running in the background holds nothing up.
+            # Unlike a pipe, an in-memory file needs no process at the other end. So the command
+            # need not read its input, and processes that it leaves running in the background block
+            # nothing.
             stdin = (
                 _memory_file(stack)
                 if message.file is None
@@ -95,7 +96,7 @@ class Command:
 
 
 def _memory_file(stack: ExitStack) -> IO[bytes] | None:
-    """A file in memory; None on macOS, which has none, so that a pipe is used."""
+    """Return an in-memory file, or None on macOS, which has none. The caller then uses a pipe."""
     if not hasattr(os, "memfd_create"):
         return None
     return stack.enter_context(os.fdopen(os.memfd_create("message"), "w+b"))
@@ -116,10 +117,10 @@ async def _read(pipe: asyncio.StreamReader) -> bytes:
 
 
 def environment(message: Message, base: Mapping[str, str]) -> dict[str, str]:
-    """The environment for the command: `base` and the message's properties as ``CIPHERMQ_…``.
+    """Return the command's environment: `base`, and the message's properties as ``CIPHERMQ_…``.
 
-    The shell only parses the command's own text. What a sender wrote is passed in variables with a
-    prefix of their own, so that no header can set another variable.
+    The shell parses only the command's own text. Whatever the sender wrote is passed in variables.
+    Headers get a prefix of their own, so that a header can't set any other variable.
     """
     known = {
         "CIPHERMQ_MESSAGE_ID": message.id,

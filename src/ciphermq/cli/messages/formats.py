@@ -25,7 +25,7 @@ class Form(StrEnum):
     """The output formats for messages."""
 
     TEXT = "text"
-    """One line for each message: its own line end is replaced by one line feed."""
+    """One line for each message. The payload's own line ending is replaced by a line feed."""
     JSON = "json"
     """One JSON object for each message, on one line, with the payload and everything known about
     the message."""
@@ -40,8 +40,11 @@ def renderer(
     files: Path | None = None,
     stored: Mapping[kept_files.MessageKey, Path] | None = None,
 ) -> Renderer:
-    """The function that formats a batch; for a `terminal` it escapes control characters. Payloads
-    in files are moved to the directory `files`. `stored` has the files of all other payloads."""
+    """Return the function that formats a batch. For a `terminal`, it escapes control characters.
+
+    A payload that arrived as a file is moved to the directory `files`, and its path is written
+    instead. If `stored` is given, it holds the paths to write for all other payloads.
+    """
     write = _renderer(form, terminal=terminal)
 
     def name(message: Message, file: Path) -> bytes:
@@ -67,7 +70,7 @@ def renderer(
 
 
 def file_of(batch: Batch) -> Path | None:
-    """The file that contains the payload of the batch's only message, if there is such a file."""
+    """Return the file with the payload of the batch's only message, or None if there is none."""
     return batch[0].file if len(batch) == 1 else None
 
 
@@ -111,8 +114,10 @@ def _keep_tabs(line: str) -> str:
 
 
 def describe(message: Message, file: Path | None = None) -> dict[str, Any]:
-    """A message's members for JSON: ``payload`` as text, ``payload_base64`` if it is not UTF-8, or
-    the path of the ``file`` that contains it.
+    """Return a message's fields for JSON.
+
+    The content is in ``payload`` as text, or in ``payload_base64`` if it is not UTF-8. If `file` is
+    given, the field ``file`` has that path instead.
     """
     described: dict[str, Any] = {
         "id": message.id,

@@ -1,4 +1,4 @@
-"""Receives until the queue is idle: with a handler, or in groups of batches that share a sync."""
+"""Receives until the queue is idle, either with a handler or in groups that share one disk sync."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ if TYPE_CHECKING:
     from ciphermq.client import Batch, Message, Receiver
 
 _IDLE_STEPS: Final = 4
-"""The idle timeout is counted in steps, so that a pause of this process uses up only one."""
+"""The idle timeout is counted in this many steps. If this process is suspended, the pause then uses
+up only one step.
+"""
 
 
 async def _wait_unless_idle(
@@ -25,8 +27,8 @@ async def _wait_unless_idle(
     The time to subscribe, to open a batch or to fetch a large payload is not idle time: over a
     slow link, or with a slow token, the run would end although messages are waiting.
 
-    Raises `Unfinished` if the broker had no consumer in all that time, so that a script can tell
-    an outage from an empty queue.
+    Raises `Unfinished` if the receiver was not consuming at any point of that time, so that a
+    script can tell an outage from an empty queue.
     """
     if not idle:  # 0 is for runs that only subscribe or unsubscribe, and must take nothing
         await asyncio.wait(tasks, timeout=idle, return_when=asyncio.FIRST_COMPLETED)
@@ -53,8 +55,11 @@ async def run_until_idle(
     *,
     idle: float | None,
 ) -> None:
-    """Call `handler` with each message, however long it takes, until `stop` is set or no message
-    has come for `idle` seconds. An error of the handler releases its message, and is raised."""
+    """Call `handler` for each message, until `stop` is set or none arrives for `idle` seconds.
+
+    A call may take any time. If the handler raises an error, its message is released, and the error
+    is raised here.
+    """
     active = asyncio.Event()
     errors: list[Exception] = []
 
@@ -96,11 +101,14 @@ _MAX_GROUP_SIZE: Final = 64
 async def batch_groups(
     receiver: Receiver, stop: asyncio.Event, *, idle: float | None, linger: float
 ) -> AsyncIterator[list[Batch]]:
-    """Yield groups of batches, which the caller settles, until `stop` is set, the receiver's limit
-    is reached, or none has come for `idle` seconds.
+    """Yield groups of batches, which the caller must settle.
 
-    A group is complete when no further batch comes within `linger` seconds; 0: at once. Errors of
-    `Receiver.next_batch` are raised after the batches that came before them.
+    The iteration ends when `stop` is set, the receiver reaches its limit, or no batch arrives for
+    `idle` seconds.
+
+    A group is complete when no further batch arrives within `linger` seconds. If `linger` is 0,
+    each group has one batch. An error from `Receiver.next_batch` is raised only after the batches
+    before it were yielded.
     """
     stopped = asyncio.create_task(stop.wait())
     try:
@@ -116,8 +124,9 @@ async def batch_groups(
             if first is None:
                 return
             group = [first]
-            # No `next_batch` may be pending while the group is written: it would delay
-            # acknowledgements. If it fails here, its error is raised by the next call.
+            # A pending `next_batch` would delay acknowledgements, so none may be left while the
+            # group is written. An error can be suppressed here, because the next call raises it
+            # again.
             with suppress(TimeoutError, CipherMQError):
                 while linger and len(group) < _MAX_GROUP_SIZE:
                     async with asyncio.timeout(linger):

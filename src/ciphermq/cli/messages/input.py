@@ -18,11 +18,14 @@ STANDARD_INPUT: Final = "-"
 
 
 class Input:
-    """An input file, read by its descriptor. A Python buffer has a lock, which a thread that is
-    still reading would hold when the program wants to exit."""
+    """An input file that is read through its descriptor, without a Python buffer.
+
+    A buffer has a lock. A thread that is still reading would hold that lock when the program wants
+    to exit.
+    """
 
     def __init__(self, name: str) -> None:
-        """Raises `UsageError` if the file can't be opened."""
+        """Open the file `name`, or standard input for "-". Raises `UsageError` if that fails."""
         self._owned = name != STANDARD_INPUT
         try:
             self._fd = os.open(name, os.O_RDONLY | os.O_CLOEXEC) if self._owned else 0
@@ -51,7 +54,7 @@ class Input:
         return os.pread(self._fd, size, 0)
 
     def read1(self, size: int, /) -> bytes:
-        """Return the bytes of one read; none at the end.
+        """Return the bytes of one read, or no bytes at the end of the input.
 
         Raises `UsageError` if the file was truncated or rewritten meanwhile.
         """

@@ -8,8 +8,9 @@ an input with other bytes is refused. An input that has grown since is accepted:
 sent. The checksum is a CRC-32, which guards against accidents only: whoever can write the input
 chooses its content anyway, and SHA-256 of everything would slow a bulk send down.
 
-Releases up to 2.0.0b4 store and compare only digests of the first bytes and of those just before
-the position. They insert whole rows, so the checksum has a table of its own, with its own offset.
+Releases up to 2.0.0b4 store and compare only two digests: of the input's first bytes (the head),
+and of the bytes just before the position (the tail). Those releases insert whole rows, so their
+table can't get a new column. The checksum therefore has its own table, with its own offset.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from ciphermq.client import Outbox
 
 _WINDOW: Final = 64 * limits.KIB
-"""The length of each of the two compared parts, in bytes."""
+"""The length of the head and of the tail, in bytes."""
 
 _CREATE: Final = """
     CREATE TABLE IF NOT EXISTS ciphermq_inputs (
@@ -104,7 +105,8 @@ class InputPosition:
             return
         offset, self.messages, head, tail = self._stored
         checked, checksum = self._stored_checksum or (0, 0)
-        # A long input takes long to read, and the connection needs its heartbeats meanwhile.
+        # Reading a large input takes a while, and the connection must send its heartbeats
+        # meanwhile. So read in a thread.
         await in_daemon_thread(lambda: self._read(source, checked, offset))
         is_same = self._checksum == checksum
         await in_daemon_thread(lambda: self._read(source, offset, offset))
@@ -116,7 +118,8 @@ class InputPosition:
                 self._store_checksum(database)
 
     def move_to(self, other: InputPosition) -> None:
-        """Store this position in place of `other`. This input then begins anew."""
+        """Move the stored position to the input of `other`. This input then starts from zero
+        again."""
         with self._outbox.transaction() as database:
             for statement in _MOVE:
                 database.execute(statement, (other._source, self._source))
@@ -157,7 +160,7 @@ class InputPosition:
         self._tail = data[-_WINDOW:] if len(data) >= _WINDOW else (self._tail + data)[-_WINDOW:]
 
     def other(self, source: Input, why: str) -> StoreError:
-        """The error for an input that differs from the one that an earlier run read."""
+        """Return the error for an input that differs from the one that an earlier run read."""
         name = source.name if source.regular else "standard input"
         return StoreError(
             f"{name} has changed since an earlier run with this --outbox: {why}. If it is a log "

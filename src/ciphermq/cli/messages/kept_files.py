@@ -1,7 +1,8 @@
 """Names the files of ``ciphermq receive --files`` and ``--to-dir``.
 
-A file is named after its message's id, so that a redelivered message replaces its own file. But a
-sender chooses its ids, and may choose another's. Then the later file is ``ID@SENDER``.
+A file is named after its message's id, so that a redelivered message replaces its own file. But
+senders choose their ids, so a sender can reuse the id of another sender's message. In that case the
+later file is named ``ID@SENDER``.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ _SENDER: Final = "user.ciphermq.sender"
 """The extended attribute that names a file's sender, on file systems with such attributes."""
 
 _INCOMING: Final = ".ciphermq-incoming"
-"""The file that is being written. There is one name, so that crashes leave no more than one."""
+"""The name of the file that is being written. The name is fixed, so that crashes leave at most one
+such file behind.
+"""
 
 MessageKey = tuple[str, str]
 """A message's id and sender."""
@@ -68,8 +71,8 @@ def _rename(file: Path, directory: Path, message_id: str, sender: str) -> Path:
     if hasattr(os, "setxattr"):
         with suppress(OSError):
             os.setxattr(file, _SENDER, sender.encode())
-    # The sender comes last, since ``..`` is a valid client id. A number follows where a file system
-    # takes "Bob" for "bob".
+    # A name never begins with the sender, because ``..`` is a valid client id. On a file system
+    # that ignores case, "Bob" and "bob" collide, so a number may have to follow.
     names = itertools.chain(
         (message_id, f"{message_id}@{sender}"),
         (f"{message_id}@{sender}@{number}" for number in itertools.count(2)),
@@ -79,7 +82,7 @@ def _rename(file: Path, directory: Path, message_id: str, sender: str) -> Path:
 
 
 def _may_replace(path: Path, file: Path, sender: str) -> bool:
-    """Whether nothing is at `path`, or an earlier delivery of the same message."""
+    """Return whether `path` is free, or holds an earlier delivery of the same message."""
     if hasattr(os, "getxattr"):
         with suppress(OSError):
             return os.getxattr(path, _SENDER) == sender.encode()

@@ -38,7 +38,7 @@ class InputLines:
     """
 
     def __init__(self, source: RawInput, *, offset: int = 0, count: int = 0) -> None:
-        """The source is at byte `offset`, after `count` lines."""
+        """Start reading from `source`, which is at byte `offset` and after `count` lines."""
         self._source = source
         self._rest = bytearray()
         self._ended = False
@@ -46,7 +46,7 @@ class InputLines:
         self.count = count
 
     def read(self) -> list[bytes]:
-        """Return the next lines; none at the end.
+        """Return the next lines, or an empty list at the end of the input.
 
         Raises `BatchTooLarge` for a line that no message can hold.
         """
@@ -64,7 +64,7 @@ class InputLines:
                 self._check(len(self._rest), len(lines))
                 return self._count(lines)
             self._rest += chunk
-            # Checked before the line's end is found: it may have none.
+            # Check the length now, because the line may never end.
             self._check(len(self._rest), 0)
         return []
 
@@ -102,8 +102,8 @@ def read_whole(
 ) -> bytes:
     """Read the whole source as one message.
 
-    Raises `BatchTooLarge`, which says what to do `instead`, as soon as it has more than `most`
-    bytes.
+    Raises `BatchTooLarge` as soon as the source exceeds `most` bytes. The error includes the advice
+    in `instead`.
     """
     whole = bytearray()
     while chunk := source.read1(READ_SIZE):

@@ -23,7 +23,7 @@ def search_for_file(file: Path) -> str:
     while (root / "__init__.py").is_file() and root not in (Path.cwd(), root.parent):
         root = root.parent
     names = [*file.parent.relative_to(root).parts, file.stem]
-    # A package that is called `email`, say, can't be imported beside the standard library's.
+    # A package with the name of a standard module, such as `email`, can't be imported.
     is_importable = all(map(str.isidentifier, names)) and names[0] not in sys.stdlib_module_names
     if len(names) > 1 and (not is_importable or _is_script(file, names[0])):
         root, names = file.parent, [file.stem]
@@ -35,7 +35,7 @@ def search_for_file(file: Path) -> str:
 
 
 def _search_src() -> None:
-    # It comes last, so that it never hides an installed package.
+    # src/ goes last in the search path, so that it never hides an installed package.
     src = Path.cwd() / "src"
     if src.is_dir():
         sys.path.append(str(src))

@@ -33,7 +33,7 @@ _CREATE: Final = """
         modified_ns TEXT NOT NULL
     )
 """
-"""The numbers are text, because either can exceed SQLite's integers."""
+"""The inode and the time are stored as text, because either can exceed SQLite's integers."""
 
 
 class _StoredInput(NamedTuple):
@@ -51,7 +51,7 @@ class InputMoves:
     """Records where an input is, and finds the position that it had under another path."""
 
     def __init__(self, outbox: Outbox, file: Path, key_of: Callable[[str], str]) -> None:
-        """`file` is the Outbox's file, and `key_of` returns the key of a path's position."""
+        """`file` is the Outbox's file. `key_of` maps a path to the key of its stored position."""
         self._outbox = outbox
         self._folder = file.resolve().parent
         self._key_of = key_of
@@ -88,14 +88,15 @@ class InputMoves:
         return former
 
     async def _moved_with_outbox(self, path: str, source: Input) -> str | None:
-        """Return the former path of the input that had the same place beside the Outbox."""
+        """Return the former path of an input that had the same path relative to the Outbox."""
         from_outbox = self._from_outbox(path)
         paths = [each.path for each in self._stored_inputs() if each.from_outbox == from_outbox]
         for former in paths:
             if await self._matches(source.name, former):
                 return former
-        # This input differs. If the former file is still there, only the Outbox has moved.
-        # Otherwise the input was moved and edited: it takes the position, and is then refused.
+        # The input's content matches none of those positions. If the former file is still intact,
+        # only the Outbox has moved. Otherwise the input was moved and edited. It then takes over
+        # the position, so that it is refused as changed.
         for former in paths:
             if not await self._matches(former, former):
                 return former

@@ -1,13 +1,13 @@
 """The outputs for received batches, which decide when a batch may be acknowledged.
 
-`KeptFile` writes each message exactly once. File and Inbox can't change in one step, so the Inbox
-is authoritative. The order is::
+`KeptFile` writes each message exactly once. The file and the Inbox can't be changed in one atomic
+step, so the Inbox is authoritative. The order is::
 
     commit a pending write  →  append and sync  →  commit "done", which deletes that record  →  ack
 
 After a crash before the second commit, the next start removes the bytes of the pending write, and
 the batch is delivered again. After a later crash the batch is delivered again too, but the Inbox
-knows it.
+drops it as a duplicate.
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ class StreamOutput:
     """Writes batches to standard output, a pipe or a device, which have no length to store."""
 
     def __init__(self, path: Path | None, renderer: Callable[[bool], Renderer]) -> None:
-        """`path`: None for standard output. `renderer` is told whether that is a terminal."""
+        """Open `path`, or standard output if it is None.
+
+        `renderer` is called with whether the output is a terminal.
+        """
         self._path = path
         self._stream = sys.stdout.buffer if path is None else path.open("wb")
         terminal = sys.stdout.isatty() if path is None else self._stream.isatty()
@@ -75,7 +78,7 @@ class StreamOutput:
         return stat.S_ISREG(status.st_mode) and status.st_nlink > 0
 
     def write(self, batches: Sequence[Batch]) -> None:
-        """Returns once the bytes are in the pipe or with the reader."""
+        """Write the batches, and return once the bytes are in the pipe or with the reader."""
         for batch in batches:
             self._write(self._render(batch))
 
@@ -94,7 +97,7 @@ class StreamOutput:
             )
 
     async def copy(self, batch: Batch, source: Path) -> None:
-        """See `Output`. The reader may be slow, and must not keep the program from ending."""
+        """Copy the payload in a daemon thread, so that a slow reader can't block the exit."""
         del batch
 
         def copy() -> None:
@@ -107,7 +110,8 @@ class StreamOutput:
     def close(self) -> None:
         """Close a pipe or device; standard output stays open."""
         if self._path is not None:
-            with contextlib.suppress(OSError):  # `write` has raised it
+            # `write` has already raised this error
+            with contextlib.suppress(OSError):
                 self._stream.close()
 
 
@@ -125,7 +129,7 @@ class AppendedFile:
             raise
 
     def write(self, batches: Sequence[Batch]) -> None:
-        """Returns once the bytes are on the disk."""
+        """Append the batches, and return once the bytes are on the disk."""
         self._file.append(b"".join(map(self._render, batches)))
 
     async def copy(self, batch: Batch, source: Path) -> None:
@@ -139,7 +143,7 @@ class AppendedFile:
 
 
 class _Narrowed(Exception):
-    """Rolls back a transaction, and leaves its batches with the messages that are not done."""
+    """Raised to roll back a transaction. Its batches keep only the messages that are not done."""
 
 
 class KeptFile:
@@ -167,7 +171,8 @@ class KeptFile:
             database.execute("PRAGMA synchronous = FULL")
             pending = PendingWriteRow(database, self._key)
             database.executescript(_SCHEMA)
-            # A digest, since an extended attribute has little room and travels with copies.
+            # The writer's name is stored in an extended attribute, which has little space and is
+            # copied along with the file. So use a digest of the paths.
             name = sha256(os.fsencode(f"{inbox_path.resolve()}\0{self._key}")).hexdigest()
             self._file = FileWriter(
                 path, in_use=_in_use(path), lines=lines, pending=pending, name=name
@@ -178,7 +183,7 @@ class KeptFile:
             self._parts = stack.pop_all()
 
     def _adopt_length(self, database: sqlite3.Connection, path: Path) -> None:
-        """Store the file's length, with a warning if the last run has left another."""
+        """Store the file's length, and warn if the last run left a different length."""
         size = os.fstat(self._file.descriptor).st_size
         database.execute("INSERT OR IGNORE INTO ciphermq_files VALUES (?, ?)", (self._key, size))
         query = "SELECT length FROM ciphermq_files WHERE path = ?"
@@ -192,12 +197,13 @@ class KeptFile:
             print(printable(warning), file=sys.stderr)
 
     def write(self, batches: Sequence[Batch]) -> None:
-        """Returns once both the bytes and the Inbox's record of them are on the disk.
+        """Append the batches, and return once the bytes and the Inbox's record are on the disk.
 
         Messages that another receiver with the same Inbox has handled meanwhile are left out.
         """
         delivered = [batch.bits for batch in batches]
-        # Duplicates are left out first: `tail -f` would pass on bytes that are removed later.
+        # Filter out duplicates before writing, with a transaction that is rolled back. Removing
+        # their bytes afterwards would be too late, because `tail -f` may have passed them on.
         try:
             with (
                 self._explained(),

@@ -1,4 +1,4 @@
-"""Receives for ``ciphermq receive``: to an output or a command, until it is stopped."""
+"""The work of ``ciphermq receive``: passes messages to an output or a command until it stops."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ _LINGER: Final = 0.002
 async def receive_as_planned(
     access: ConnectionOptions, identity: Identity, plan: ReceivePlan
 ) -> None:
-    """Do one run. Raises `Unfinished` if fewer messages came than were asked for."""
+    """Receive as `plan` says. Raises `Unfinished` if fewer messages arrived than were asked for."""
     with ExitStack() as stack:
         inbox = stack.enter_context(Inbox(plan.inbox)) if plan.inbox is not None else None
         run = _ReceiveRun(plan, inbox, Command(plan.command or "", identity))
@@ -108,7 +108,8 @@ def _summary_stream(to: Path | None) -> TextIO:
         with suppress(OSError):
             if os.path.samestat(os.fstat(descriptor), to.stat()):
                 summary = sys.stderr if descriptor == 1 else summary
-                # The descriptor has an offset of its own, at which it would overwrite messages.
+                # This descriptor refers to the messages' file, but has its own offset. Make it
+                # append, so that it doesn't overwrite messages.
                 flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
                 fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
     return summary
@@ -132,8 +133,7 @@ def _open_output(
 
 
 def _print_guarantee(plan: ReceivePlan) -> None:
-    """On a terminal, print when a message may be delivered twice: users tend to expect exactly
-    once."""
+    """On a terminal, say if a message may be delivered twice: users tend to expect exactly once."""
     if not sys.stderr.isatty():
         return
     if plan.command is not None:
@@ -171,7 +171,7 @@ class _ReceiveRun:
         self.interrupted = False
         self.stop = asyncio.Event()
         self._waiting: asyncio.Timeout | None = None
-        """The timeout of the wait for the broker, while that lasts."""
+        """While waiting for the broker, the timeout through which a signal ends the wait."""
         self._plan = plan
         self._inbox = inbox
         self._refused = 0
@@ -200,7 +200,9 @@ class _ReceiveRun:
 
     @asynccontextmanager
     async def _subscribed(self, client: Client) -> AsyncIterator[None]:
-        """Subscribe as planned. The subscriptions outlast the block unless the plan ends them."""
+        """Subscribe as `plan` says. The subscriptions outlast the block, unless --unsubscribe is
+        set.
+        """
         plan = self._plan
         keys = plan.keys or ("",)
         if plan.exchange is not None:
@@ -220,7 +222,8 @@ class _ReceiveRun:
             plan.queue,
             inbox=self._inbox,
             prefetch=prefetch if plan.count is None else min(prefetch, plan.count),
-            # A command may fail, so only messages that it has handled are counted.
+            # A command may fail, and --count counts only handled messages. So `_execute` does the
+            # counting for a command.
             limit=plan.count if plan.command is None else None,
             name=plan.name,
             max_payload=limits.PAYLOAD_IN_MEMORY if plan.files is None else 0,

@@ -1,7 +1,7 @@
 """Lets a rotated file, such as ``app.log.1``, resume at the position of its former name.
 
-The file is recognised by its name and its content. An inode would not do: ``copytruncate`` makes a
-new one, and a file system uses a deleted file's number again.
+The file is recognised by its name and its content. The inode would not identify it: logrotate's
+``copytruncate`` makes a new inode, and file systems reuse the inodes of deleted files.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from ciphermq.cli.messages.input_position import InputPosition
 from ciphermq.errors import StoreError, UsageError
 
 _SUFFIX: Final = re.compile(r"[.-](?=\d[\d._-]*$)")
-"""Where the number or date may begin that logrotate and Python's log handlers append."""
+"""Matches where a rotation's suffix may begin: the number or date that logrotate and Python's log
+handlers append.
+"""
 
 
 def former_names(path: str) -> list[str]:
@@ -38,7 +40,7 @@ async def follow_rotation(path: str, position_of: Callable[[str], InputPosition]
 
 
 async def bytes_sent(path: str, position: InputPosition) -> int:
-    """The offset of `position` if the file begins with the bytes before it, and otherwise 0."""
+    """Return the offset of `position` if the file begins with the bytes sent so far, or else 0."""
     if not position.begun or not os.path.isfile(path):  # noqa: ASYNC240, PTH113 - it never raises
         return 0
     try:

@@ -62,7 +62,7 @@ def run(
 
 @contextmanager
 def running_application() -> Iterator[None]:
-    """Show the application's log during the block, and its part of an error's traceback."""
+    """Show the application's log during the block. On an error, show the application's frames."""
     import traceback
 
     from ciphermq.cli.common.logs import log_service_failure, showing_application_log
@@ -76,11 +76,14 @@ def running_application() -> Iterator[None]:
         frames = _application_frames(error)
         log_service_failure(error)
         if not isinstance(error, CipherMQError):
-            if frames is None and not isinstance(error, SyntaxError):  # which names its own line
+            # A SyntaxError needs no frames, because it names its own line.
+            if frames is None and not isinstance(error, SyntaxError):
                 frames = error.__traceback__
             traceback.print_exception(type(error), error, frames)
             raise typer.Exit(OTHER) from None
-        if frames is not None:  # the error's own line follows, and our frames would only hide it
+        # The error's message is printed afterwards. Leave out CipherMQ's frames, which would only
+        # bury it.
+        if frames is not None:
             theirs = (each for each in traceback.walk_tb(frames) if _is_applications(each[0]))
             lines = traceback.StackSummary.extract(theirs).format()
             sys.stderr.writelines(["Traceback (most recent call last):\n", *lines])
@@ -88,7 +91,8 @@ def running_application() -> Iterator[None]:
 
 
 def _application_frames(error: Exception) -> TracebackType | None:
-    """The traceback from the application's first frame on; None if it has no such frame."""
+    """Return the traceback from the application's first frame on, or None if it has no such
+    frame."""
     frames = error.__traceback__
     while frames and not _is_applications(frames.tb_frame):
         frames = frames.tb_next
@@ -166,7 +170,7 @@ def run_service(
     from ciphermq.client.environment import IDENTITY_VARIABLE, URL_VARIABLE
     from ciphermq.client.identity.identity import Identity
 
-    # As in Python, what the program names comes before the environment.
+    # As in the Python API, what the service names takes precedence over the environment.
     who = _option(access.identity, IDENTITY_VARIABLE) or service._identity or service.name
     url = _option(access.url, URL_VARIABLE)
     if not isinstance(who, Identity):
@@ -184,5 +188,5 @@ def run_service(
 
 
 def _option(value: str | None, variable: str) -> str | None:
-    """The option's value, unless it comes from the environment."""
+    """Return the option's value, or None if the value comes from the environment."""
     return None if value == os.environ.get(variable) else value

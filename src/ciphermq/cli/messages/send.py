@@ -185,7 +185,7 @@ async def _send(
             async with connected(access, identity, wait=plan.broker_wait) as client:
                 if plan.outbox and outbox is not None and isinstance(run, SendRun):
                     await run.send_through(outbox, plan.outbox, client)
-                    if encrypts and not outbox.failed():  # the empty file needs no key any more
+                    if encrypts and not outbox.failed():  # an empty Outbox needs no key
                         with suppress(OSError):
                             hold_file(identity.keys, str(outbox.path)).unlink()
                 else:
@@ -203,7 +203,7 @@ def _show(run: DirectRun, seconds: float, *, as_json: bool) -> None:
     rate = run.confirmed / seconds if seconds else 0.0
     before = run.total - run.confirmed
     said = f"{counted(run.confirmed, 'message')} confirmed in {seconds:.1f} s"
-    if run.confirmed > 1:  # a large file would have "0/s"
+    if run.confirmed > 1:  # for one large file, the rate would be "0/s"
         said += f" ({rate:,.0f}/s)"
     if before:
         said += f"; an earlier run had sent {before} more from this input"

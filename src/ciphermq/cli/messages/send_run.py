@@ -1,4 +1,4 @@
-"""Sends for ``ciphermq send``: directly, or through an Outbox that remembers what was sent.
+"""The work of ``ciphermq send``: sends directly, or through an Outbox that remembers the position.
 
 Without an Outbox, a regular file is sent in bulk, since all of it is there. Lines from a pipe are
 sent as they come, after each read: a line that was just written must not wait for a thousand more.
@@ -35,8 +35,9 @@ if TYPE_CHECKING:
 
 
 _MAX_BACKLOG: Final = 64 * limits.MIB
-"""The bytes added to an Outbox before waiting until its relay has sent them. This limits the size
-of the Outbox's file."""
+"""After adding this many bytes to an Outbox, a run waits until the relay has sent them. This limits
+the size of the Outbox's file.
+"""
 
 _WITHOUT_OUTBOX: Final = (
     "send a file without --outbox; after a crash, the same command still resumes it"
@@ -56,7 +57,7 @@ class DirectRun(Protocol):
 
 
 class SendRunType(Protocol):
-    """A class of runs for receivers that can't open this version's batches."""
+    """A factory of runs for receivers that can't open this version's batches."""
 
     def check(self, plan: SendPlan, receivers: Sequence[str]) -> None:
         """Raise `UsageError` if the plan has an option that these `receivers` don't support."""
@@ -71,8 +72,9 @@ SEND_RUNS: Final = Seam[SendRunType]("send_runs")
 def v1_run_type(identity: Identity, plan: SendPlan) -> SendRunType | None:
     """Return the class of runs for a receiver of CipherMQ 1.x, or None if the plan has none.
 
-    Only the trust file decides that a receiver is a 1.x client: a person pinned its 1.x key, and it
-    never had a key record. A malicious broker could otherwise choose the weaker of two keys.
+    Only the trust file decides that a receiver is a 1.x client: a person has pinned the receiver's
+    1.x key, and the receiver has never had a key record. If the broker had a say, a malicious
+    broker could choose the weaker of the two keys.
     """
     pins, known = identity.trust.v1_pins(), identity.trust.clients()
     receivers = [name for name in plan.to if name in pins and name not in known]
@@ -89,7 +91,7 @@ def _warn(text: str) -> None:
 
 
 class SendRun:
-    """One run. `confirmed` and `total` count messages and are correct whenever it ends."""
+    """One run of ``ciphermq send``. Its counters are correct even if the run ends with an error."""
 
     def __init__(self, plan: SendPlan, source: Input, advance: Advance | None) -> None:
         self.confirmed = 0
@@ -102,8 +104,7 @@ class SendRun:
         self._timeout: asyncio.Timeout | None = None
 
     async def send_directly(self, client: Client) -> None:
-        """Send everything without an Outbox and wait for the confirmations; raises the error that
-        prevents one."""
+        """Send all of the input without an Outbox, and wait for the confirms or raise the error."""
         plan = self._plan
         sender = client.sender(
             plan.to,
@@ -157,15 +158,16 @@ class SendRun:
             yield list(self._with_metadata(found)) if self._plan.has_metadata else list(found)
 
     async def send_through(self, outbox: Outbox, file: Path, client: Client) -> None:
-        """Add the new part of the input to `outbox`, which is in `file`, and send all in it.
+        """Add the input's new part to `outbox`, which is stored in `file`, and send all its
+        messages.
 
         Raises `StoreError` if it is not the input that an earlier run began. Raises `WaitTimeout`,
         or the broker's refusal, if nothing is confirmed for too long. Unconfirmed messages stay in
         the Outbox.
         """
         async with client.relay(outbox, patient=False, progress=self._confirmed_so_far) as relay:
-            # Only once the relay has locked the Outbox: until then another run could change the
-            # position.
+            # Read the position only now that the relay has locked the Outbox. Until then, another
+            # run could change the position.
             moves = InputMoves(outbox, file, self._source_key)
             position = await self._resume(outbox, moves)
             self.total = position.messages
@@ -202,7 +204,7 @@ class SendRun:
         return position
 
     async def _next_of(self, lines: InputLines, position: InputPosition) -> list[bytes]:
-        """Read the next messages for the Outbox; none at the end."""
+        """Return the next messages for the Outbox, or an empty list at the end of the input."""
         if not self._plan.whole:
             found = await self._source.reading(lambda: self._next(lines))
             if found and self._plan.complete_lines and not found[-1].endswith(b"\n"):
@@ -253,8 +255,7 @@ class SendRun:
             sending.cancel()
 
     async def _drained(self, relay: Relay, client: Client) -> None:
-        """Wait until everything is confirmed, but no longer than the plan's `confirm_timeout`
-        without a confirmation."""
+        """Wait until everything is confirmed. Fail if no confirm arrives for `confirm_timeout`."""
         limit = self._plan.confirm_timeout
         try:
             async with asyncio.timeout(limit) as self._timeout:
@@ -296,7 +297,7 @@ class SendRun:
             yield OutgoingMessage(payload, plan.headers, plan.content_type, sent_ms)
 
     def _source_key(self, name: str) -> str:
-        """The key that identifies an input and its destination in an Outbox."""
+        """Return the key that identifies an input and its destination in an Outbox."""
         plan = self._plan
         where = [list(plan.to), plan.queue, plan.exchange, plan.key, plan.whole]
         return json.dumps([name, *where])
