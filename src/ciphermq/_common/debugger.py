@@ -94,6 +94,11 @@ def resumed_at() -> float:
     return max((watch.resumed_at for watch in _watches.copy()), default=-math.inf)
 
 
+def is_stopped() -> bool:
+    """Return whether a debugger has stopped a thread, if `watching` looks for its stops."""
+    return resumed_at() == math.inf
+
+
 def _has_stopped_a_thread() -> bool:
     names = {
         name

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Final, ParamSpec, Self, TypeVar
 
-from ciphermq._common import arguments, threads
+from ciphermq._common import arguments, debugger, threads
 from ciphermq._common.clock import now_ms
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.signals import stopping_on_signals
@@ -472,7 +472,10 @@ class Relay:
             raise error
         else:
             self._store_error = error
-            _log.error("the outbox can't be used for now", reason=str(error))
+            # A handler at a breakpoint holds SQLite's write lock, which is not a fault. A failure
+            # with another cause is logged at the first attempt after the stop.
+            log = _log.debug if debugger.is_stopped() else _log.error
+            log("the outbox can't be used for now", reason=str(error))
             await _wait_for(self._changed, OUTBOX_STANDBY if error.temporary else OUTBOX_HOLD)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
