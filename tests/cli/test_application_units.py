@@ -117,8 +117,9 @@ def test_a_forgotten_variable_does_not_replace_another_services_unit(
 def test_a_broker_without_a_config_names_the_file_in_the_given_home(
     top: Path, capsys: Capture
 ) -> None:
-    assert install(top, f"broker --home {top}/home") == 2
-    assert f"--config {top}/home/server/config.toml" in capsys.readouterr().err
+    home = top / "home"
+    assert install(top, f"broker --home {home}") == 2
+    assert f"--config {home}/server/config.toml" in capsys.readouterr().err
 
 
 def test_a_directory_with_special_characters_stays_a_path(
