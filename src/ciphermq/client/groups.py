@@ -398,7 +398,9 @@ class Groups:
                 _log.warning("a group's record was not renewed", group=name, reason=str(error))
 
     async def _is_withheld(self, name: str, own: GroupRecord | None) -> bool:
-        """Whether a restored broker keeps this record from senders until there is a newer one."""
+        """Return whether a restored broker keeps this record from senders until there is a newer
+        one.
+        """
         crls = self._context.identity.verifier.revocation_lists
         revoked_ms = group_records.latest_revocation_ms(crls)
         if own is None or not group_records.predates(own, revoked_ms):
@@ -421,7 +423,7 @@ class Groups:
                 await self._publish(name, basis, partial(_clients, name), None)
 
     async def _owes_secret(self, record: GroupRecord | None) -> bool:
-        """Whether a member lacks the secret, and has a key to wrap it for."""
+        """Return whether a member lacks the secret, and has a key to wrap it for."""
         keys = await self._keys(_without_secret(record), record)
         return any(isinstance(key, _MemberKey) for key in keys.values())
 
@@ -632,7 +634,7 @@ class Groups:
         return own_keys[0] not in their_keys
 
     def _may_have_deleted_keys(self, record: GroupRecord) -> bool:
-        """Whether the schedule of another copy may have deleted the keys of `record`."""
+        """Return whether the schedule of another copy may have deleted the keys of `record`."""
         return self._schedule is not None and record.not_after_ms < now_ms()
 
     # --- the next record --------------------------------------------------------------------------
@@ -715,7 +717,7 @@ class Groups:
         return not identity.trust.allows(seen, key_sha256(key))
 
     def _held_keys(self, basis: _Basis) -> list[GroupKey]:
-        """The keys in the records of `basis`, the present one first."""
+        """Return the keys in the records of `basis`, the present one first."""
         records = [
             r for r in basis.records if r is basis.record or not self._may_have_deleted_keys(r)
         ]
@@ -829,7 +831,7 @@ def _days(record: GroupRecord) -> int:
 
 
 def _is_holder_revoked(basis: _Basis, keys: MemberKeys) -> bool:
-    """Whether the key record of a member that has the present secret is revoked."""
+    """Return whether the key record of a member that has the present secret is revoked."""
     return any(
         member.secret is not None and isinstance(keys.get(member.client), KeyRecordRevoked)
         for record in basis.records

@@ -27,7 +27,7 @@ _user_log = get_logger("client.connection")
 
 
 def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
-    """The maintenance that this client needs."""
+    """Return the maintenance that this client needs."""
     identity = context.identity
     start, change, hourly = Trigger.START, Trigger.CHANGE, Trigger.HOURLY
     jobs = [

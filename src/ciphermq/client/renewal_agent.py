@@ -229,7 +229,7 @@ async def _check_forgotten(
 
 
 def _certificates(requests: list[bytes], answers: list[bytes]) -> list[x509.Certificate]:
-    """The readable certificates in a server's listing, unverified."""
+    """Return the readable certificates in a server's listing, unverified."""
     found: list[x509.Certificate] = []
     for request in requests:
         with suppress(CertificateError):
@@ -241,7 +241,9 @@ def _certificates(requests: list[bytes], answers: list[bytes]) -> list[x509.Cert
 
 
 def _is_foreign(data: bytes, authority: Authority) -> bool:
-    """Whether a request is for another CA. A broker trusts two while one replaces the other."""
+    """Return whether a request is for another CA. A broker trusts two while one replaces
+    the other.
+    """
     try:
         return RenewalRequest.parse(data).certificate.issuer != authority.certificate.subject
     except CertificateError:
@@ -276,7 +278,7 @@ def _age(data: bytes) -> tuple[int, str]:
 
 
 async def _listing(connection: ShortConnection) -> tuple[list[bytes], list[bytes]]:
-    """The requests at a server, and the CA's former answers."""
+    """Return the requests at a server, and the CA's former answers."""
     answers: list[bytes] = []
     found: list[bytes] = []
     after, size = "", 0

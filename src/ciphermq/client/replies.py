@@ -191,7 +191,9 @@ class Requests:
                     future.exception()
 
     async def _transient_connection(self, payload: bytes) -> BrokerConnection | None:
-        """The connection on which a request can skip the disk; None if it must be stored."""
+        """Return the connection on which a request can skip the disk, or None if it must be
+        stored.
+        """
         if len(payload) > MAX_TRANSIENT_PAYLOAD:
             return None
         connection = await self._context.connection.wait_connected(limits.DAY)

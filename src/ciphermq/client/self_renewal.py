@@ -57,7 +57,7 @@ class SelfRenewal:
         return [identity.certificate, identity.directory.certificate(files.TLS_CERTIFICATE)]
 
     def has_expired(self) -> bool:
-        """Whether a certificate of the identity has expired. It reads files."""
+        """Return whether a certificate of the identity has expired. It reads files."""
         return any(now_ms() >= dates.validity_ms(each)[1] for each in self._certificates())
 
     async def renew(self, connection: BrokerConnection | ShortConnection) -> bool:

@@ -199,7 +199,7 @@ class SqliteStore:
         return self.connection.in_transaction
 
     def ask(self, query: str, values: Values = ()) -> list[tuple[Any, ...]]:
-        """All rows that `query` finds."""
+        """Return all rows that `query` finds."""
         try:
             # We avoid `_explained` here, because it would cost as much as a small query.
             return self.connection.execute(query, values).fetchall()
@@ -207,7 +207,7 @@ class SqliteStore:
             raise self._failed(f"the {self._name} can't be read", error) from error
 
     def each(self, query: str, values: Values = ()) -> Iterator[tuple[Any, ...]]:
-        """The rows that `query` finds, read on demand."""
+        """Yield the rows that `query` finds, read on demand."""
         with self._explained(f"the {self._name} can't be read"):
             yield from self.connection.execute(query, values)
 
@@ -402,7 +402,7 @@ def _prepare(path: Path, connection: sqlite3.Connection) -> None:
 
 
 def path_of(connection: sqlite3.Connection) -> Path | None:
-    """The main database's file; None for one in memory."""
+    """Return the main database's file, or None if the database is in memory."""
     for _, name, file in connection.execute("PRAGMA database_list"):
         if name == "main" and file:
             return Path(file)

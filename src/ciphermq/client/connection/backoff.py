@@ -23,7 +23,7 @@ class Backoff:
         """How many delays were returned since the last `reset`."""
 
     def next(self) -> float:
-        """The next delay: between half and all of a ceiling that doubles up to the maximum.
+        """Return the next delay: between half and all of a ceiling that doubles up to the maximum.
 
         It is random, so that the clients of a restarted broker don't all reconnect at the same
         moment.

@@ -574,7 +574,7 @@ def _is_result(result: Any, kind: type[Request]) -> bool:
 
 
 def _lost(error: CipherMQError) -> CipherMQError:
-    """The error for a request whose connection ended before its answer."""
+    """Return the error for a request whose connection ended before its answer."""
     if isinstance(error, ConnectionLost):
         return error
     return ConnectionLost(f"the connection ended before the answer came: {error}")

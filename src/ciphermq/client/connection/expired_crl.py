@@ -35,7 +35,9 @@ _log = get_logger("client")
 
 
 def needs_another(identity: Identity, now_ms: int) -> bool:
-    """Whether a CRL of this identity has expired or is not valid yet, by this machine's clock."""
+    """Return whether a CRL of this identity has expired or is not valid yet, by this machine's
+    clock.
+    """
     crls = identity.verifier.revocation_lists
     return any(crl.has_expired(now_ms) or crl.is_postdated(now_ms) for crl in crls)
 

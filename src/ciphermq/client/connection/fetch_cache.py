@@ -29,7 +29,7 @@ class FetchCache(Generic[T]):
         self._tasks: dict[str, asyncio.Task[T]] = {}
 
     def get(self, client: str) -> T | None:
-        """The entry for `client`, if it isn't too old."""
+        """Return the entry for `client`, if it isn't too old."""
         value, until = self._entries.get(client, (None, 0.0))
         return value if until >= asyncio.get_running_loop().time() else None
 

@@ -149,7 +149,7 @@ class KeptTopology:
 
 
 async def has_queue(connection: BrokerConnection, queue: str) -> bool:
-    """Whether the queue exists, and this client may see it."""
+    """Return whether the queue exists, and this client may see it."""
     return any(row.get("name") == queue for row in await _page(connection, "queues", queue, 0))
 
 

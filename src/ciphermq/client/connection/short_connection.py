@@ -38,7 +38,7 @@ class ShortConnection:
         verifier.check_not_revoked(names.load(self.transport.peer_certificate))
 
     async def request(self, kind: type[Request], **members: Any) -> Any:
-        """The result of a request. Raises the refusal, `ConnectionLost` or `WaitTimeout`."""
+        """Return the result of a request. Raises the refusal, `ConnectionLost` or `WaitTimeout`."""
         if self._error is not None:
             raise self._error
         self._number += 1

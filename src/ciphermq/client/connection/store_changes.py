@@ -117,7 +117,7 @@ class StoreChanges:
         return list(self._made)
 
     def wants(self, what: Declaration) -> bool:
-        """Whether the client has declared this, and has not begun to remove it."""
+        """Return whether the client has declared this, and has not begun to remove it."""
         return what in self._made and not any(map(what.has, self._removing))
 
     # --- a new connection -----------------------------------------------------------------------

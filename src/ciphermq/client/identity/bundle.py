@@ -185,7 +185,7 @@ def pack(
 
 
 def needs_passphrase(text: bytes) -> bool:
-    """Whether `unpack` needs a passphrase for this text."""
+    """Return whether `unpack` needs a passphrase for this text."""
     return label_of(text) == _ENCRYPTED
 
 

@@ -128,7 +128,7 @@ def request(
 
 
 def request_again(path: Path, passphrase: str | None, pin: Pin | None = None) -> bytes:
-    """A request to renew the certificate of the identity in `path`, for the same key."""
+    """Return a request to renew the certificate of the identity in `path`, for the same key."""
     settings = IdentitySettings.read(path)
     token = None
     if settings.token is not None:
@@ -374,7 +374,7 @@ def _scheduled(settings: IdentitySettings, rotation: RotationSettings | None) ->
 
 
 def _requested(path: Path, certificate: x509.Certificate) -> bool:
-    """Whether `certificate` is for the key of the last request."""
+    """Return whether `certificate` is for the key of the last request."""
     try:
         asked = load_request((path / files.REQUEST).read_bytes())
     except (OSError, *names.UNREADABLE):
@@ -552,8 +552,9 @@ def _public_parts(
 def certificate_request(
     name: str, key: ec.EllipticCurvePrivateKey, tls_key: ec.EllipticCurvePrivateKey | None
 ) -> bytes:
-    """The request of client `name` (PEM) for its `key`, followed by a second one for TLS alone if
-    there is a `tls_key`."""
+    """Return the request of client `name` (PEM) for its `key`, followed by a second one for TLS
+    alone if there is a `tls_key`.
+    """
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject)
     if tls_key is None:

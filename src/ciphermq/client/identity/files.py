@@ -129,7 +129,7 @@ class TokenSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return bytes.fromhex(self.signing_key) or None
 
     def address(self) -> TokenAddress:
-        """The token's address."""
+        """Return the token's address."""
         return TokenAddress(self.module, self.label, self.serial)
 
 
@@ -181,7 +181,7 @@ class RotationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.max_retention_days
 
     def period_of(self, day: int) -> int:
-        """The first day of the period that `day` is in. Days count from 1970 in UTC."""
+        """Return the first day of the period that `day` is in. Days count from 1970 in UTC."""
         return day - day % self.every_days
 
 
@@ -238,7 +238,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def sends_number_of(self, crl: RevocationList) -> bool:
-        """Whether the identity's batches carry this CRL's number."""
+        """Return whether the identity's batches carry this CRL's number."""
         chosen = self.crl_number_in_batches
         return crl.number_in_batches if chosen is None else chosen
 
@@ -305,7 +305,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return values
 
     def to_toml(self) -> bytes:
-        """The text of a new file."""
+        """Return the text of a new file."""
         return self._edited("# A CipherMQ identity.")
 
     def _edited(self, text: str) -> bytes:
@@ -404,7 +404,7 @@ def _check_v1(settings: V1IdentitySettings, where: str) -> None:
 
 
 def read_certificate(directory: Path, name: str = CERTIFICATE) -> x509.Certificate:
-    """The identity's own certificate, or the one in the file `name`."""
+    """Return the identity's own certificate, or the one in the file `name`."""
     path = directory / name
     try:
         certificate = names.readable(x509.load_pem_x509_certificate(path.read_bytes()))
@@ -423,7 +423,7 @@ def read_certificate(directory: Path, name: str = CERTIFICATE) -> x509.Certifica
 
 
 def read_ca_certificates(directory: Path) -> tuple[bytes, ...]:
-    """The CAs' certificates in ``ca.crt``, DER."""
+    """Return the CAs' certificates in ``ca.crt``, DER."""
     path = directory / CA_CERTIFICATES
     try:
         found = pem.blocks("CERTIFICATE", path.read_bytes())
@@ -435,7 +435,7 @@ def read_ca_certificates(directory: Path) -> tuple[bytes, ...]:
 
 
 def read_crls(directory: Path, name: str = CRL) -> tuple[bytes, ...]:
-    """The CRLs in ``crl.pem``, or in the file `name`, DER; none when the file is missing."""
+    """Return the CRLs in ``crl.pem``, or in the file `name`, DER; none when the file is missing."""
     path = directory / name
     try:
         return pem.blocks("X509 CRL", path.read_bytes()) if path.exists() else ()

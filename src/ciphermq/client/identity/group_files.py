@@ -39,13 +39,13 @@ class GroupFiles:
         self._owner = owner
 
     def names(self) -> list[str]:
-        """The names of all groups that have a record here."""
+        """Return the names of all groups that have a record here."""
         found = [path.name for path in self._directory.glob(f"*{GROUP_SUFFIX}")]
         found += [name for name in self._mounted() if name not in found and self._in_mount(name)]
         return [f"{self._owner}/{name.removesuffix(GROUP_SUFFIX)}" for name in sorted(found)]
 
     def read(self, group: str) -> bytes | None:
-        """The newest record of `group`; None when there is none here."""
+        """Return the newest record of `group`, or None when there is none here."""
         path = self._path(group)
         return _newer(self._read(path), self._in_mount(path.name))
 
@@ -70,12 +70,12 @@ class GroupFiles:
             ) from error
 
     def texts(self) -> dict[str, bytes]:
-        """The newest record of each group as the text of its file, by that file's name."""
+        """Return the newest record of each group as the text of its file, by that file's name."""
         records = {self._path(group).name: self.read(group) for group in self.names()}
         return {name: armour(_GROUP_LABEL, data) for name, data in records.items() if data}
 
     def own_keys(self) -> set[bytes]:
-        """The ids of the owner's sealing keys that open these records."""
+        """Return the ids of the owner's sealing keys that open these records."""
         found = set()
         for group in self.names():
             data = self.read(group)

@@ -20,7 +20,7 @@ _log = get_logger("client")
 
 
 def user_directory() -> Path:
-    """The directory of this user's own identities: ``~/.config/ciphermq/identities``."""
+    """Return the directory of this user's own identities: ``~/.config/ciphermq/identities``."""
     base = os.environ.get("XDG_CONFIG_HOME")
     return (Path(base) if base else Path.home() / ".config") / "ciphermq" / "identities"
 
@@ -111,7 +111,7 @@ def _from_variable(name: str | None, home: Path) -> Path | None:
 
 
 def known(home: Path) -> Iterator[Path]:
-    """The directories of all identities that `find` finds by name.
+    """Yield the directories of all identities that `find` finds by name.
 
     Also deletes any keys that a killed import has left beside those directories.
     """

@@ -123,7 +123,7 @@ class MountedTrust(TrustFile):
         return pins, dict(content.one_x)
 
     def _conflicts(self, content: TrustContent, mounted: TrustContent) -> list[str]:
-        """The clients for which `content` has a key that the mount doesn't allow."""
+        """Return the clients for which `content` has a key that the mount doesn't allow."""
         return [
             name
             for name, known in mounted.clients.items()

@@ -33,7 +33,7 @@ class OutboxHold(msgspec.Struct, frozen=True):
 
 
 def hold_file(keys: SealingKeys, place: str) -> Path:
-    """The file for the Outbox at `place`."""
+    """Return the file for the Outbox at `place`."""
     name = hashlib.sha256(place.encode(errors="replace")).hexdigest()[:16]
     return keys.directory.parent / OUTBOXES / f"{name}.json"
 

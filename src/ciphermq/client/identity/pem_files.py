@@ -158,7 +158,7 @@ def check_complete(answered: Bundle, path: Path, *, dedicated: bool = False) -> 
 
 
 def read(path: Path | None) -> bytes:
-    """A file's bytes; empty when `path` is None."""
+    """Return a file's bytes; empty when `path` is None."""
     if path is None:
         return b""
     try:

@@ -153,7 +153,7 @@ class SealingKeys:
         return key_id in self.keyring
 
     def last_record(self) -> bytes | None:
-        """The newest record that was made; None when none was."""
+        """Return the newest record that was made, or None when none was."""
         return read_record(self.directory, self._mounted())
 
     def _state(self) -> SealingKeysState:
@@ -237,7 +237,7 @@ class SealingKeys:
     def new_record(
         self, signer: Signer, client: str, now_ms: int, not_after_ms: int, *, after: int = 0
     ) -> bytes:
-        """A new record of the current key, with a higher version than all before."""
+        """Return a new record of the current key, with a higher version than all before."""
         with locked(self.directory):
             # Another process may have made a new key since this one loaded.
             self._load()
@@ -371,8 +371,9 @@ class UnapprovedKey:
 
 
 def read_state(directory: Path, mounted: Mapping[str, Path] | None = None) -> SealingKeysState:
-    """The state of the keys in `directory` and among the `mounted` files of a read-only identity.
-    Raises `IdentityError` when it can't be used."""
+    """Return the state of the keys in `directory` and among the `mounted` files of a read-only
+    identity. Raises `IdentityError` when it can't be used.
+    """
     if not mounted or STATE not in mounted:
         return _read_state(directory / STATE)
     theirs = _read_state(mounted[STATE])

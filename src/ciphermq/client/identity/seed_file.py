@@ -65,14 +65,14 @@ class _StoredSeeds(_SeedsFormat, forbid_unknown_fields=True):
 
 
 def read_seeds(directory: Path, password: bytes | None) -> Seeds:
-    """The seeds in `directory`. Raises `IdentityError` when the file can't be used."""
+    """Return the seeds in `directory`. Raises `IdentityError` when the file can't be used."""
     path = directory / SEEDS
     stored = _read(path)
     return Seeds(tuple(_opened(each, path, password) for each in stored.seeds), stored.checked_ms)
 
 
 def first_day(directory: Path) -> int:
-    """The day of the oldest key that the seeds in `directory` give. It needs no password."""
+    """Return the day of the oldest key that the seeds in `directory` give. It needs no password."""
     return min(each.day for each in _read(directory / SEEDS).seeds)
 
 

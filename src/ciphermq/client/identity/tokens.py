@@ -139,7 +139,7 @@ class TokenPlan:
             raise
 
     def find_sealing_key(self) -> TokenOpener:
-        """The sealing key, made if needed, and tested by opening something."""
+        """Return the sealing key, made if needed, and tested by opening something."""
         if self.sealing_id is not None:
             return TokenOpener.find(self.token, self.sealing_id)
         opener = TokenOpener.make(self.token)
@@ -147,7 +147,7 @@ class TokenPlan:
         return opener
 
     def find_signing_key(self) -> TokenSigningKey:
-        """The certificate's key, made if needed, and tested by signing something."""
+        """Return the certificate's key, made if needed, and tested by signing something."""
         if self.signing_id is not None:
             return TokenSigningKey.find(self.token, self.signing_id)
         made = self.token.make_p256("CipherMQ certificate", may=("sign",))
@@ -157,7 +157,7 @@ class TokenPlan:
     def applied_to(
         self, settings: IdentitySettings, key: ec.EllipticCurvePrivateKey
     ) -> IdentitySettings:
-        """`settings` with this plan's token, for an identity whose certificate has `key`."""
+        """Return `settings` with this plan's token, for an identity whose certificate has `key`."""
         address = self.token.full_address()
         section = TokenSettings(
             module=address.module,
@@ -248,7 +248,7 @@ def unwrap_identity(path: Path, token: Token, *, phrase: str | None, cost: Cost 
 
 
 def _uses_token(path: Path, settings: IdentitySettings) -> bool:
-    """Whether the certificate's key or a sealing key of the identity is on its token."""
+    """Return whether the certificate's key or a sealing key of the identity is on its token."""
     return (
         settings.custody == files.PKCS11
         or settings.signs_on_token

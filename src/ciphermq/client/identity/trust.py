@@ -102,7 +102,7 @@ class TrustFile:
         )
 
     def clients(self) -> dict[str, KnownClient]:
-        """All clients ever seen, by name."""
+        """Return all clients ever seen, by name."""
         found = self.read().clients.items()
         return dict(sorted(each for each in found if ids.is_client_id(each[0])))
 
@@ -173,11 +173,11 @@ class TrustFile:
         return True
 
     def v1_pin(self, client: str) -> str | None:
-        """The fingerprint of the client's 1.x key, if a person confirmed one."""
+        """Return the fingerprint of the client's 1.x key, if a person confirmed one."""
         return self.read().one_x.get(client)
 
     def v1_pins(self) -> dict[str, str]:
-        """All confirmed fingerprints, by client."""
+        """Return all confirmed fingerprints, by client."""
         return dict(sorted(self.read().one_x.items()))
 
     def trust_v1(self, client: str, fingerprint: bytes) -> None:
@@ -229,7 +229,7 @@ class TrustFile:
                     self._write(content)
 
     def read(self) -> TrustContent:
-        """All that is remembered. Raises `StoreError` if the file is damaged."""
+        """Return all that is remembered. Raises `StoreError` if the file is damaged."""
         try:
             data = (
                 disk.read_private(self.path, limit=limits.MAX_TRUST_FILE)

@@ -18,7 +18,7 @@ from ciphermq.protocol.keyrecord import KeyRecord
 
 
 def describe(path: Path, now_ms: int) -> dict[str, Any]:
-    """The identity in directory `path` as plain values; times are RFC 3339.
+    """Return the identity in directory `path` as plain values; times are RFC 3339.
 
     Raises `IdentityNotFound` if there is no identity. Other problems are reported in the result's
     `status` and `warnings`.
@@ -98,7 +98,7 @@ def _record_warning(record: KeyRecord, name: str, now_ms: int) -> str | None:
 
 
 def _token(settings: IdentitySettings, path: Path) -> dict[str, Any] | None:
-    """The identity's hardware token, and which of its keys are there."""
+    """Return the identity's hardware token, and which of its keys are there."""
     token = settings.token
     if token is None:
         return None

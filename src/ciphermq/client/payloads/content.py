@@ -35,10 +35,10 @@ class Content(Protocol):
     """The size in bytes, or None if it is unknown until the end."""
 
     def read(self, size: int) -> bytes:
-        """The next `size` bytes; fewer only at the end."""
+        """Return the next `size` bytes; fewer only at the end."""
 
     def changed(self) -> bool:
-        """Whether the content has changed since reading began."""
+        """Return whether the content has changed since reading began."""
 
     async def reading(self, read: Callable[[], T]) -> T:
         """Call `read`, which reads from this content. Use another thread if reading may be slow."""

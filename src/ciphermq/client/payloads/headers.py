@@ -46,7 +46,8 @@ class PayloadManifest(NamedTuple):
 
 
 def manifest_in(properties: Properties) -> PayloadManifest | None:
-    """The manifest in a message's properties; None if the message contains its own payload.
+    """Return the manifest in a message's properties, or None if the message contains its own
+    payload.
 
     Raises `BodyRefused` for a manifest that is not well formed.
     """

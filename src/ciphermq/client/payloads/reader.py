@@ -58,7 +58,7 @@ class SourceReader:
         return data
 
     def _read(self, size: int) -> bytes | None:
-        """The bytes of one read; None if a non-blocking file has none yet."""
+        """Return the bytes of one read, or None if a non-blocking file has none yet."""
         try:
             data: object = self._file.read(size)
         except BlockingIOError:

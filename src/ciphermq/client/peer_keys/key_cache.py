@@ -56,7 +56,7 @@ class KeyCache:
         """For each client or group, the record version whose expiry warning was already logged."""
 
     async def keys(self, clients: Sequence[str], retry: float = 0.0) -> list[ReceiverKey]:
-        """The keys to seal to for these clients and groups.
+        """Return the keys to seal to for these clients and groups.
 
         While the broker answers `Unavailable`, the request is retried for `retry` seconds.
 
@@ -148,11 +148,11 @@ class KeyCache:
             _log.warning(warning)
 
     async def record(self, client: str) -> VerifiedRecord:
-        """The newest key record of `client`, verified, and remembered as seen."""
+        """Return the newest key record of `client`, verified, and remembered as seen."""
         return await client_record(self._context, client)
 
     async def speaks_for(self, client: str, name: str) -> bool:
-        """Whether `client` is `name`, or a member in the record of the group `name`.
+        """Return whether `client` is `name`, or a member in the record of the group `name`.
 
         If the cached record doesn't list `client`, the newest record is fetched, which raises as
         `keys` does.

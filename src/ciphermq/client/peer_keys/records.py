@@ -31,7 +31,7 @@ T = TypeVar("T")
 async def client_record(
     context: ClientContext, client: str, *, retry: bool = True, awaited: bool = False
 ) -> VerifiedRecord:
-    """The newest key record of `client`, verified, and remembered as seen.
+    """Return the newest key record of `client`, verified, and remembered as seen.
 
     With `retry`, repeat the request while the broker answers `Unavailable`, up to the timeout for
     sending. With `awaited`, a record that the broker has lost raises `Unavailable` instead of

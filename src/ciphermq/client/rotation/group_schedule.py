@@ -42,7 +42,7 @@ class GroupSchedule:
         """The longest lifetime of a record, in days. The owner signs a new record every day."""
 
     def needs_new_key(self, record: GroupRecord) -> bool:
-        """Whether a period has begun since `record` was signed."""
+        """Return whether a period has begun since `record` was signed."""
         return record.not_before_ms // DAY_MS < self._schedule.period_of(now_ms() // DAY_MS)
 
     def needs_former_key(self, record: GroupRecord | None) -> bool:

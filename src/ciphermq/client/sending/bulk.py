@@ -195,7 +195,7 @@ class BulkSend:
 
 
 async def _next_of(source: AsyncIterator[Chunk]) -> Chunk | None:
-    """The next item of `source`; None at its end."""
+    """Return the next item of `source`, or None at its end."""
     return await anext(source, None)
 
 

@@ -31,7 +31,7 @@ _MAX_RECEIVERS: Final = 50_000
 
 
 def is_forwarded(crl: RevocationList) -> bool:
-    """Whether senders forward this CRL: it revokes something, and fits into a header."""
+    """Return whether senders forward this CRL: it revokes something, and fits into a header."""
     return bool(crl.serials) and len(crl.der) <= MAX_FORWARDED_CRL
 
 
@@ -72,7 +72,7 @@ class CrlForwarding:
     def add_to(
         self, body: Body, receivers: Sequence[str], crls: Sequence[RevocationList], now_ms: int
     ) -> Body:
-        """`body`, with one of `crls` added if one of the `receivers` is due to get it."""
+        """Return `body`, with one of `crls` added if one of the `receivers` is due to get it."""
         added = False
         for crl in crls:
             states = [self._state(name, crl) for name in receivers]

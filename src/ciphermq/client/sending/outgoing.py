@@ -20,7 +20,7 @@ _SURELY_FITS: Final = limits.MAX_PLAINTEXT // 2
 
 
 def as_bytes(payload: Payload) -> bytes:
-    """The bytes to send: text as UTF-8, a mutable buffer as a copy."""
+    """Return the bytes to send: text as UTF-8, a mutable buffer as a copy."""
     if isinstance(payload, bytes):
         return payload
     if isinstance(payload, str):
@@ -34,7 +34,7 @@ def as_bytes(payload: Payload) -> bytes:
 
 
 def as_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
-    """A copy of the headers. Their names and values are checked when they are encoded."""
+    """Return a copy of the headers. Their names and values are checked when they are encoded."""
     try:
         return dict(headers or ())
     except (TypeError, ValueError):
@@ -56,7 +56,7 @@ def checked_message(message: OutgoingMessage) -> OutgoingMessage:
 def outgoing_message(
     payload: Payload, headers: Mapping[str, str] | None = None, content_type: str | None = None
 ) -> OutgoingMessage:
-    """A message that the application sends now."""
+    """Return a message that the application sends now."""
     headers = as_headers(headers) if headers else NO_HEADERS
     if tracing.API in sys.modules:  # the application uses OpenTelemetry
         headers = tracing.traced(headers)

@@ -439,7 +439,7 @@ class _Upload:
             self._next()
 
     def _next(self) -> bytes:
-        """The next chunk, hashed. Runs in another thread."""
+        """Read the next chunk, add it to the hash, and return it. This may run in a thread."""
         chunk = self._content.read(self._record.piece_size)
         self._hash.update(chunk)
         self._read += len(chunk)

@@ -283,7 +283,7 @@ class OrderedPublisher:
         """Nothing to do: `detach` follows."""
 
     def settled(self, connection: BrokerConnection) -> bool:
-        """Whether no batch awaits an answer on that connection."""
+        """Return whether no batch awaits an answer on that connection."""
         return connection is not self._current or self._window.settled
 
     def confirmed(self, connection: BrokerConnection, number: int) -> None:

@@ -131,7 +131,7 @@ class _PreparedRoute:
         )
 
     def holds(self, identity: Identity, keys: list[ReceiverKey], now_ms: int) -> bool:
-        """Whether nothing has changed since the route was prepared."""
+        """Return whether nothing has changed since the route was prepared."""
         return (
             now_ms in self._valid_ms
             and self._keys == keys

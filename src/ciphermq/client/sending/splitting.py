@@ -116,7 +116,7 @@ def bodies(
     batch_bytes: int = limits.SEND_BATCH,
     most: int = limits.MAX_PLAINTEXT,
 ) -> Iterator[Body]:
-    """All of `messages`, as the plaintexts of batches; see `BatchSplitter`."""
+    """Yield all of `messages`, as the plaintexts of batches; see `BatchSplitter`."""
     arguments.messages("messages", messages)
     splitter = BatchSplitter(batch_bytes, most)
     iterator = iter(messages)

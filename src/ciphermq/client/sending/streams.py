@@ -22,7 +22,7 @@ is forgotten, and later begins a new stream.
 
 
 def numbers_messages(identity: Identity) -> bool:
-    """Whether this identity numbers its messages."""
+    """Return whether this identity numbers its messages."""
     return identity.settings.numbers_messages(identity.verifier.authorities)
 
 
@@ -64,7 +64,7 @@ class SenderStreams:
         """The streams by route, least recently used first."""
 
     def of(self, to: tuple[str, ...], exchange: str, routing_key: str) -> StreamNumbers:
-        """The stream of a route."""
+        """Return the stream of a route."""
         key = tuple(sorted(to)), exchange, routing_key
         numbers = self._streams.pop(key) if key in self._streams else StreamNumbers()
         self._streams[key] = numbers

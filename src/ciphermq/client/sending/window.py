@@ -197,7 +197,9 @@ class PublishWindow:
     # --- sending ----------------------------------------------------------------------------
 
     def next(self, now: float) -> NextPublish | None:
-        """The next batch to send, which then counts as sent; None when none may be sent."""
+        """Return the next batch to send, which then counts as sent, or None when none may
+        be sent.
+        """
         if len(self._sent) >= self._limit or self._refused:
             return None
         for index, batch in enumerate(self.waiting):

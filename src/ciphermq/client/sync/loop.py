@@ -215,12 +215,12 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 
 
 def running_loop() -> Loop:
-    """A loop for one client."""
+    """Return a loop for one client."""
     return Loop(_LoopThread(_new_loop()))
 
 
 def wait_for_result(future: concurrent.futures.Future[T]) -> T:
-    """The future's result; Ctrl-C cancels the work."""
+    """Return the future's result; Ctrl-C cancels the work."""
     try:
         return future.result()
     except concurrent.futures.CancelledError:
