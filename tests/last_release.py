@@ -22,6 +22,12 @@ from support.released import RELEASES, TODAY, environment
 
 FOLDERS = ("tests/service", "tests/testing", "tests/examples", "tests/client", "tests/cli")
 
+REWRITTEN = {
+    "ciphermq.client.receiving.backlog_sharing": "ciphermq.client.receiving.calls.rebalancing",
+    "ciphermq.client.receiving.call_groups": "ciphermq.client.receiving.calls.shared_transactions",
+}
+"""Today's names of internal modules that have changed too much for git to see them as renamed."""
+
 
 def git(*words: str) -> bytes:
     ended = subprocess.run(["git", *words], cwd=TODAY.parent, stdout=subprocess.PIPE, check=False)
@@ -31,10 +37,10 @@ def git(*words: str) -> bytes:
 
 
 def moved_modules(commit: str) -> dict[str, str]:
-    """Today's names of the internal modules that git sees as renamed since `commit`."""
+    """Today's names of the internal modules that were renamed since `commit`."""
     listing = git("diff", "--find-renames", "--diff-filter=R", "--name-status", commit, "--", "src")
     pairs = re.findall(r"\tsrc\.(\S+)\.py\tsrc\.(\S+)\.py", listing.decode().replace("/", "."))
-    return {old: new for old, new in pairs if release_differences.is_internal(old)}
+    return {old: new for old, new in pairs if release_differences.is_internal(old)} | REWRITTEN
 
 
 def with_todays_modules(code: str, moved: dict[str, str]) -> str:

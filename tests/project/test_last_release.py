@@ -7,11 +7,12 @@ import re
 import shutil
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
-from last_release import with_todays_modules
+from last_release import REWRITTEN, with_todays_modules
 from support import release_differences
 from support.pages import DOCS
 
@@ -70,3 +71,9 @@ def test_imports_and_patches_follow_a_moved_module() -> None:
         "from ciphermq.a.b_c import d",
         "patch('ciphermq.a.b.new.E')",
     ]
+
+
+def test_each_rewritten_module_has_its_new_name() -> None:
+    for old, new in REWRITTEN.items():
+        assert find_spec(old) is None
+        assert find_spec(new) is not None
