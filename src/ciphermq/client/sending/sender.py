@@ -206,8 +206,8 @@ class Sender:
             ConnectionLost: The client was closed before the confirmation, or the broker refused the
                 message after an attempt that had no answer. The message may have been stored.
 
-        Cancellation: Withdraws a message that is not sealed yet. A sealed message may still be
-            stored.
+        Cancellation:
+            Withdraws a message that is not sealed yet. A sealed message may still be stored.
         """
         answer = await self.post(
             payload, headers=headers, content_type=content_type, ttl=ttl, delay=delay, at=at
