@@ -1,2 +1,1 @@
-"""The command ``ciphermq``: one module for each command, which imports heavy packages only when it
-runs."""
+"""The command ``ciphermq``. Each command has a module, which delays heavy imports until it runs."""

@@ -52,8 +52,8 @@ def verify(
 ) -> None:
     """Read a whole trail and say what is wrong with it. Changes nothing; a broker may be running.
 
-    Only a head that a client has kept proves that the trail was not written anew: entries after the
-    newest one are unproven.
+    Only a head (the hash of an entry) that a client has kept proves that the trail was not
+    rewritten. Entries after the newest such head are unproven.
     """
     import msgspec
 
@@ -158,7 +158,10 @@ def show(
 
 
 def _is_before(time: str, since: datetime) -> bool:
-    """False for a time that is unreadable or has no zone: no filter may hide such an entry."""
+    """Return whether `time` is before `since`.
+
+    A time that is unreadable or has no zone gives False, so that no filter can hide its entry.
+    """
     try:
         return datetime.fromisoformat(time) < since
     except (ValueError, TypeError):

@@ -40,15 +40,16 @@ def check(
 ) -> None:
     """Say whether a client may do something, by which rule, or which rule would allow it.
 
-    The broker answers by its current rules. The status is 0 if it is allowed,
-    else 3. A client may ask about itself, an administrator about everybody.
+    The broker answers by its current rules. The exit status is 0 if the action is allowed, and
+    otherwise 3. A client may ask about itself, and an administrator about any client.
     """
     from ciphermq.errors import UsageError
     from ciphermq.protocol.cmq2 import frames
     from ciphermq.protocol.ids import check_client_id
     from ciphermq.server.settings.access_rules import parse_question
 
-    # The broker's refusal of a typing error would end with the same status as "no".
+    # Check the arguments here. If the broker refused a typing error, the exit status would be the
+    # same as for the answer "no".
     check_client_id(client)
     try:
         parse_question(action.value, wanted)

@@ -90,8 +90,9 @@ def make_unit(
         parse_url(url)
         words += ["--url", url]
     variables = {IDENTITY_VARIABLE: keys.path, "PYTHONUNBUFFERED": "1"}
-    # An identity in CIPHERMQ_HOME wins over CIPHERMQ_IDENTITY. If the identity is elsewhere, `home`
-    # may be a development deployment that was copied with the code, so the unit must not name it.
+    # An identity in CIPHERMQ_HOME wins over CIPHERMQ_IDENTITY. If the service's identity is not in
+    # `home`, then `home` may be a development deployment that was copied with the code. In that
+    # case the unit must not set CIPHERMQ_HOME.
     if keys.path.is_relative_to(home):
         variables[HOME_VARIABLE] = home
     owned = [keys.path]
@@ -194,7 +195,8 @@ def _passphrase(identity: Path, file: Path | None) -> tuple[str, str]:
         return "", ""
     what = f"the private keys in {identity}"
     found = systemd.passphrase(file, needed=f"the service needs the passphrase of {what}")
-    # Otherwise a wrong passphrase shows only in the journal. A token would ask for its PIN too.
+    # Try the passphrase now, or a wrong one would show only in systemd's journal. Skip that for an
+    # identity with a token, which would also ask for its PIN.
     if file is not None and IdentitySettings.read(identity).token is None:
         passphrases.unlock(file, what, lambda phrase: Identity.load(identity, phrase), needed=True)
     return found

@@ -88,8 +88,7 @@ class Summary(msgspec.Struct, frozen=True):
     damaged: list[str]
     """Payloads that are damaged in the broker's own journal; they are copied unchanged."""
     elsewhere: str = ""
-    """What is not in the backup: the PostgreSQL database with the catalog, and queues in
-    RabbitMQ."""
+    """A description of what is not in the backup: a catalog in PostgreSQL, queues in RabbitMQ."""
     placed: list[str] = msgspec.field(default_factory=list)
     """What a restore did with the parts that the configuration places outside of its directory."""
     warnings: list[str] = msgspec.field(default_factory=list)
@@ -107,7 +106,9 @@ def back_up(config: Path, target: Path, *, progress: Progress | None = None) -> 
     settings = load_server_settings(config)
     storage = BrokerStorage(settings.storage.directory, settings, config)
     found = asyncio.run(inspect(storage, database=False))
-    if found.losses:  # a backup without them must not take the place of a whole one
+    # Some of the broker's data is missing. An incomplete backup must not take the place of a
+    # complete one.
+    if found.losses:
         raise storage.refusal(found.losses)
     catalog = next((each.catalog for each in found.markers.values()), "")
     with _explained("the backup"), disk.new_directory(target) as work:
@@ -207,7 +208,7 @@ def _obstacle(places: Placement, files: dict[str, File]) -> Path | None:
 
 
 def _begin(places: Placement, undo: contextlib.ExitStack) -> None:
-    """Keep brokers from starting with a part of the data, should the restore be interrupted."""
+    """Mark the data as being restored, so that no broker starts after an interrupted restore."""
     path = places.data / INNER
     if path.exists():
         undo.callback(disk.write_file, path, path.read_bytes(), mode=disk.PUBLIC, replace=True)
@@ -217,7 +218,7 @@ def _begin(places: Placement, undo: contextlib.ExitStack) -> None:
 
 
 def _restore_file(backup: Path, name: str, file: File, path: Path) -> None:
-    """Copy a file of a backup, which gets its name only when it is whole and checked."""
+    """Copy a file out of a backup. The copy gets its name only once it is complete and checked."""
     part = path.with_name(f".{path.name}.part")
     part.unlink(missing_ok=True)
     try:

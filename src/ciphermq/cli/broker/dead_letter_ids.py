@@ -21,8 +21,10 @@ T = TypeVar("T")
 
 
 async def add_message_ids(client: Client, dead: str, rows: list[dict[str, Any]]) -> None:
-    """Add `ids` to the rows of `read_batches` that this client can open. A listing needs neither
-    the right nor the keys to do so."""
+    """Add `ids` to those rows of `read_batches` that this client can open.
+
+    Missing rights or keys are no error, because a listing must work without them.
+    """
     with suppress(AccessRefused, Unavailable, ReceiverFault):
         await _open_rows(client, dead, rows)
 
@@ -56,7 +58,8 @@ async def _find_copies(client: Client, dead: str, wanted: str, not_found: NotFou
     message_id = str(uuid.UUID(wanted.strip()))
     try:
         rows, _ = await read_batches(client, dead, None, 0)
-    except AccessRefused:  # the rights for a broker id don't include `peek`
+    # Acting on a broker id doesn't require the right to `peek`, so the client may lack it.
+    except AccessRefused:
         raise not_found from None
     await _open_rows(client, dead, rows)
     copies = [
@@ -98,7 +101,8 @@ def _may_open(client: Client, row: dict[str, Any]) -> bool:
     from ciphermq.deployment import ADMINISTRATOR
     from ciphermq.protocol.ids import group_owner
 
-    # Only a group's record names its members, and the administrator is rarely among them.
+    # A group's members are known only from its record, which is not at hand here. So treat every
+    # client as a possible member, except the administrator, who rarely is one.
     may_be_member = client.name != ADMINISTRATOR
     return any(
         client.name in (receiver, group_owner(receiver))

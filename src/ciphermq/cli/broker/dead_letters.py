@@ -155,7 +155,7 @@ def show(
 
 
 def _described(letter: dict[str, Any]) -> dict[str, Any]:
-    """A result of `Client.open_dead_letters` as plain values."""
+    """Convert a result of `Client.open_dead_letters` to plain values."""
     described = {"broker_id": letter["broker_id"]}
     if (why := letter["dead"]) is not None:
         described |= {"from_queue": why.queue, "reason": why.reason, "detail": why.detail}
@@ -254,7 +254,7 @@ def _print_dead_letters(rows: list[dict[str, Any]]) -> None:
 
 
 def dead_queue(queue: str) -> str:
-    """The dead-letter queue of `queue`, or `queue` itself if it is one."""
+    """Return the dead-letter queue of `queue`, or `queue` itself if it is one."""
     from ciphermq.protocol.ids import DEAD_PREFIX
 
     return queue if queue.startswith(DEAD_PREFIX) else DEAD_PREFIX + queue

@@ -1,5 +1,7 @@
-"""``ciphermq health``: check whether a broker or proxy serves clients, for containers and scripts
-that have no key."""
+"""``ciphermq health``: check whether a broker or proxy serves clients.
+
+The command is for containers and scripts that have no key.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +52,9 @@ def health(
 ) -> None:
     """Ask a broker or a proxy whether it serves clients. Needs no identity.
 
-    Ends with 0 when it does, 3 when it says why not (it starts, drains, has a full disk or an
-    expired certificate), 4 when it doesn't answer.
+    The exit status is 0 if it serves clients, and 4 if it doesn't answer. The status is 3 if it
+    answers that it is not ready: it is starting or draining, its disk is full, or its certificate
+    has expired.
     """
     from http import HTTPStatus
 
@@ -69,7 +72,7 @@ def health(
 
 
 def _configured(path: Path) -> tuple[str, Address | None]:
-    """The URL of a configured broker's HTTP server, and the address for its clients."""
+    """Return the URL of a configured broker's HTTP server, and the address for its clients."""
     from ciphermq.server.settings import load_server_settings
     from ciphermq.server.settings.values import Address
 

@@ -50,7 +50,8 @@ def locate(path: Path) -> tuple[Path, BrokerStorage | None]:
         return storage.journal, storage
     data = path
     if not (path / JOURNAL_DIRECTORY).is_dir():
-        with contextlib.suppress(ConfigError):  # a journal can be checked without it
+        # A journal can be checked without a valid configuration.
+        with contextlib.suppress(ConfigError):
             storage = configured(path / CONFIG)
             return storage.journal, storage
         if (path / "data" / JOURNAL_DIRECTORY).is_dir():
@@ -198,8 +199,8 @@ def start_empty(
 ) -> None:
     """Let a broker that has had data start with an empty data directory.
 
-    Without this it refuses to, since its volume may only be unmounted. Deletes nothing, and refuses
-    a directory that has data. Run it as the broker's user.
+    Such a broker normally refuses to start, because its volume may merely be unmounted. The command
+    deletes nothing, and refuses a directory that has data. Run it as the broker's user.
 
     Clients then register their keys and declare their queues again by themselves. Until they have,
     no other client can take these names, and senders wait. Queues that were paused deliver again.

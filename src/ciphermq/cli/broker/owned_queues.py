@@ -13,8 +13,10 @@ from ciphermq.protocol.ids import DEAD_PREFIX, receipt_queue_owner, reply_queue_
 async def delete_owned(
     client: Client, owner: str, *, if_empty: bool, if_unused: bool
 ) -> dict[str, int]:
-    """Return the number of messages that were in each queue. All are checked before any is deleted,
-    so that a refusal leaves the service able to go on."""
+    """Delete all queues of `owner`, and return how many messages each had.
+
+    All queues are checked before any is deleted, so that the service still works after a refusal.
+    """
     queues = [row async for row in client.rows("queues")]
     names = (owner, DEAD_PREFIX + owner)
     owned = [row for row in queues if row["owner"] == owner or row["name"] in names]
@@ -40,7 +42,10 @@ async def delete_owned(
 
 
 async def _check_receipts_read(client: Client, row: dict[str, Any], owner: str) -> None:
-    """A receipt is void once its signer is revoked, and its sender would then wait forever."""
+    """Raise `PreconditionFailed` if the queue `row` may hold unread receipts from `owner`.
+
+    A receipt is void once its signer is revoked. The message's sender would then wait forever.
+    """
     if (sender := receipt_queue_owner(row["name"])) in (None, owner) or not _count(row):
         return
     batches = await client.peek(row["name"], limits.MAX_PEEK)
@@ -56,5 +61,5 @@ def _count(row: dict[str, Any]) -> int:
 
 
 def _has_only_answers(queue: str) -> bool:
-    """Late receipts and replies concern nobody but the client that is retired."""
+    """Return whether `queue` holds receipts or replies, which matter only to the retired client."""
     return bool(receipt_queue_owner(queue) or reply_queue_owner(queue))

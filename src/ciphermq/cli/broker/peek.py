@@ -44,7 +44,8 @@ def peek(
 
 
 async def has_no_dead_letters(client: Client, dead: str) -> bool:
-    """Whether `dead` is the dead-letter queue of an existing queue, and was not made yet."""
+    """Return whether `dead` is the dead-letter queue of an existing queue, but doesn't exist
+    yet."""
     from ciphermq.protocol.ids import DEAD_PREFIX
 
     async def exists(name: str) -> bool:
@@ -54,7 +55,10 @@ async def has_no_dead_letters(client: Client, dead: str) -> bool:
 
 
 async def note_on_topics(client: Client, dead: str) -> str:
-    """If `dead` has an inbox's dead letters, name those of its owner's topics that have some."""
+    """Return a note that names the topic queues of an inbox's owner that have dead letters.
+
+    Return "" if there are none, or if `dead` is not the dead-letter queue of an inbox.
+    """
     from ciphermq.protocol.ids import DEAD_PREFIX, is_client_id, topic_queue
 
     owner = dead.removeprefix(DEAD_PREFIX)
@@ -85,7 +89,8 @@ async def _read_pages(
             return rows, ""
         if "next" not in page[0]:
             break
-        # A batch has a row for each reason of its dead letters, and counts once, as for --skip.
+        # A batch has one row for each reason for which its messages became dead letters. It still
+        # counts as one batch, as it does for --skip.
         for row in page:
             if start[0] >= skip + most:
                 return rows, more
@@ -109,8 +114,11 @@ def peek_batches(
 async def read_batches(
     client: Client, queue: str, count: int | None, skip: int
 ) -> tuple[list[dict[str, Any]], str]:
-    """Return `count` batches of a queue or all, with ids and times formatted for people, and a note
-    if there are more, here or in its topics."""
+    """Return `count` batches of a queue, or all if `count` is None, together with a note.
+
+    Ids and times are formatted for people. The note is empty unless there are more batches, in this
+    queue or in the dead-letter queues of its owner's topics.
+    """
     from ciphermq.client.dead_letters import broker_ids
     from ciphermq.protocol.ids import message_id
 

@@ -40,7 +40,9 @@ _LOGS: Final = {
     "logs/debug.log": ("logging", "debug_file_path"),
     "logs/error.log": ("logging", "error_file_path"),
 }
-"""Logs are not backed up, but a broker restored elsewhere must not write to the original's."""
+"""The settings for logs. Logs are not backed up, but a broker that is restored elsewhere must not
+write to the original broker's logs.
+"""
 _SECTION: Final = re.compile(r"\s*\[+\s*([^\]]*?)\s*\]")
 
 
@@ -60,7 +62,7 @@ def single_files(settings: ServerSettings) -> dict[str, Path]:
 
 
 class Placement:
-    """The paths for the parts of a backup, by the restored configuration `config`.
+    """The paths to which a backup's parts are restored, as the configuration `config` gives them.
 
     The configuration is in a temporary directory, which becomes `target` at the end.
     """
@@ -114,7 +116,7 @@ class Placement:
     def bring_inside(self) -> list[str]:
         """Change the configuration so that all parts are in the target; return what was changed.
 
-        A path from the environment stays, since it would overrule the file.
+        A path that the environment sets is left alone, because the environment overrides the file.
 
         Raises:
             UsageError: A setting is written in a way that can't be changed here.
@@ -150,7 +152,7 @@ def _in_environment(setting: tuple[str, str]) -> bool:
 
 
 def _with_value(text: str, section: str, key: str, value: str) -> str:
-    """Return TOML with another string for a key; the former line stays as a comment."""
+    """Return the TOML `text` with `key` set to `value`. The former line is kept as a comment."""
     lines, current = [], ""
     for line in text.splitlines():
         if header := _SECTION.match(line):

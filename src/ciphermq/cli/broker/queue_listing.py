@@ -19,10 +19,10 @@ _COUNTS: Final = {
     "bytes": "bytes",
     "consumers": "consumers",
 }
-"""The members of the broker's answer, by the titles of their columns."""
+"""Maps each column's title to the field of the broker's answer that it shows."""
 
 _DISPENSABLE: Final = ("batches", "owner", "bytes")
-"""The columns that a narrow terminal goes without, the least useful first."""
+"""The columns that are dropped on a narrow terminal, least useful first."""
 
 _SHORTEST_NAME: Final = 12
 _GAP: Final = 2

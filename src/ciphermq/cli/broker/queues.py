@@ -279,7 +279,7 @@ def _limit(value: int, default: int) -> int | None:
 
 
 def _duration(milliseconds: int) -> str | None:
-    """A duration as it can be typed, in the largest unit that divides it; None for 0."""
+    """Format a duration as a user would type it, in the largest exact unit. Return None for 0."""
     if not milliseconds:
         return None
     units = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
@@ -288,7 +288,7 @@ def _duration(milliseconds: int) -> str | None:
 
 
 def _given(*values: int | str | None) -> dict[str, Any]:
-    """The properties that have a value; `values` are in the order of `PropertyOption`."""
+    """Return the properties that have a value. `values` are in the order of `PropertyOption`."""
     pairs = zip(PropertyOption, values, strict=True)
     return {option.member: value for option, value in pairs if value is not None}
 

@@ -56,7 +56,8 @@ def service_unit(
 ) -> str:
     """Return the service's unit. Its `user` is by default the owner of the CA's directory.
 
-    `installs`: whether to check a command for the passphrase, and the unit's access to its files.
+    If `installs` is true, also check that the passphrase command opens the CA, and that the unit's
+    user can reach its files.
     """
     from ciphermq.cli.common.identities import unlock_authority
     from ciphermq.cli.identities.renewal import broker_of, check_mounts
@@ -80,7 +81,8 @@ def service_unit(
             passphrase_file, needed="the timer needs the CA's passphrase"
         )
         command += option
-        # Otherwise a wrong passphrase shows only in the journal, at the next full hour.
+        # Try the passphrase now, or a wrong one would show only in systemd's journal, at the next
+        # full hour.
         if passphrase_file is not None:
             unlock_authority(deployment, passphrase_file)
         elif installs:
@@ -90,7 +92,8 @@ def service_unit(
         raise UsageError(reason)
     protection = systemd.hardening([Path(words[0]), *writable])
     if "PrivateTmp" not in protection:
-        # The run's own key needs a directory, and all others are read-only.
+        # Each run needs a temporary directory for its own key, and the unit makes all directories
+        # but its writable ones read-only.
         secret += systemd.variable("TMPDIR", str(deployment.ca))
     return _SERVICE.format(
         user=user,
@@ -102,7 +105,7 @@ def service_unit(
 
 
 def _check_command(deployment: Deployment) -> None:
-    """Open the CA as the unit will: with the command, even if $CIPHERMQ_PASSPHRASE is set here."""
+    """Open the CA as the unit will: with the passphrase command, ignoring $CIPHERMQ_PASSPHRASE."""
     setting = systemd.PASSPHRASE_COMMAND
     passphrase = key_service.fetch_secret(os.environ[setting], setting)
     try:

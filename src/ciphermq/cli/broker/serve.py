@@ -36,15 +36,15 @@ _GC_THRESHOLD: Final = 10_000
 def serve(
     settings: ServerSettings, logs: Logging, config: Path, *, as_json: bool, attended: bool
 ) -> None:
-    """Run a broker until it is stopped; `settings` are those of the file `config`.
+    """Run a broker until it is stopped. `settings` were loaded from the file `config`.
 
-    When its queues are to move to another engine, it starts again with what the file says then. If
-    that fails, it goes on as before.
+    When the queues are to move to another engine, the broker restarts with the file's current
+    contents. If that restart fails, the broker continues with its former settings.
 
     An `attended` broker stops when its terminal is closed. Raises the error that keeps the broker
     from starting or going on.
     """
-    former: list[ServerSettings] = []  # those to go back to, until a server is ready
+    former: list[ServerSettings] = []  # the settings to fall back to until a server is ready
     with server_present(settings.storage.directory):
         while True:
             try:
@@ -105,7 +105,7 @@ async def _serve(
         others.append(loop.create_task(warn_of_the_other_engine(settings)))
 
     await check_before_start(settings, config)
-    # Begins before the files are read, so that a SIGHUP during that time is not lost.
+    # Handle SIGHUP before the files are read, so that a signal during that time is not lost.
     with handling_then_ignoring(signal.SIGHUP, hung_up):
         broker = assemble(settings, logs, config)
         try:
@@ -119,12 +119,12 @@ async def _serve(
 
 
 def _tune_gc() -> None:
-    """Let the garbage collector skip the objects of the start, and run less often.
+    """Make the garbage collector skip the objects created during the start, and run less often.
 
     Modules and queues live as long as the process. Scanning them all takes 50 ms, in which
     nobody is served. A message makes many objects, but no cycles.
     """
-    gc.unfreeze()  # what an earlier server of this process has left
+    gc.unfreeze()  # an earlier broker in this process may have left frozen garbage
     gc.collect()
     gc.freeze()
     gc.set_threshold(_GC_THRESHOLD)

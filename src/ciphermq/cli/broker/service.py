@@ -257,7 +257,10 @@ def _install(files: dict[str, str], directory: Path, steps: Sequence[str], *, no
 
 
 def _check_reach(unit: systemd.Unit, opened: Sequence[Path], *, installs: bool) -> None:
-    """A unit that is only printed, or written elsewhere, may be meant for another machine."""
+    """Raise `UsageError` if the unit's user can't reach the unit's files.
+
+    If the unit is only printed or is written elsewhere, just warn: it may be for another machine.
+    """
     if (reason := systemd.unreachable(unit.user, unit.needed, opened=opened)) is None:
         return
     if installs and sys.platform == "linux":
@@ -310,16 +313,18 @@ def _broker_unit(config: Path, name: str, user: str) -> systemd.Unit:
         protection=systemd.hardening([Path(words[0]), *writable]),
         writable=" ".join(systemd.quoted(str(path)) for path in outermost),
     )
-    # A directory for logs that exists may be everybody's, such as /var/log.
+    # An existing log directory may be shared, such as /var/log, so don't give it to the unit's
+    # user.
     broker = {config.parent, settings.storage.directory}
     places = [path for path in outermost if path in broker or not path.exists()]
-    # Root's `backup` and `health` run no command from a file that the broker's user can change.
+    # When root runs `backup` or `health`, they refuse to run commands from a file that the broker's
+    # user can change. So a configuration with secret commands must belong to root.
     guarded = config if settings.secret_commands else None
     return systemd.Unit(name, text, user, owned=places, needed=places or [config], guarded=guarded)
 
 
 def _outermost(paths: Iterable[Path]) -> list[Path]:
-    """`paths` without those that are inside another one."""
+    """Return `paths` without those that lie inside another of them."""
     every = set(paths)
     return sorted(path for path in every if every.isdisjoint(path.parents))
 
@@ -345,11 +350,12 @@ def _steps(units: Sequence[systemd.Unit], *, installs: bool) -> list[str]:
 
 
 def _directories_to_open(unit: systemd.Unit) -> list[Path]:
-    """Return the directories of a deployment that keep the unit's user from the user's own files.
+    """Return the deployment's directories that must be opened for the unit's user to pass through.
 
-    `ciphermq init` makes them private. When one server runs everything, each user must pass through
-    them. That reveals only names as long as all their entries are private too, so a directory with
-    a readable entry, such as a passphrase file, stays closed.
+    `ciphermq init` makes these directories private. When one server runs everything, each user must
+    pass through them to reach its own files. Opening a directory reveals only names, provided that
+    all its entries are private too. So a directory with a readable entry, such as a passphrase
+    file, stays closed.
     """
     from ciphermq.deployment import Deployment
 
@@ -389,7 +395,8 @@ def _access_steps(unit: systemd.Unit, opened: Sequence[Path]) -> list[str]:
     if opened:
         steps.append(f"chmod a+rx {shlex.join(map(str, opened))}")
     if new := [str(path) for path in unit.owned if not path.exists()]:
-        steps.append(f"install -d -m 700 -o {user} {shlex.join(new)}")  # systemd makes none of them
+        # systemd doesn't create these directories.
+        steps.append(f"install -d -m 700 -o {user} {shlex.join(new)}")
     if old := [str(path) for path in unit.owned if path.exists()]:
         steps.append(f"chown -R {user}: {shlex.join(old)}")
     if unit.guarded is not None:

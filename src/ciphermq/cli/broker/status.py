@@ -55,7 +55,7 @@ def status(
 
 
 def _local_expiry_warnings(access: ConnectionOptions) -> list[str]:
-    """Warnings about what expires soon in the deployment, as far as it is on this machine."""
+    """Return warnings about what expires soon, for the deployment's parts on this machine."""
     from ciphermq.deployment import ADMINISTRATOR, Deployment
 
     deployment = Deployment(home_directory(access.home))
@@ -70,7 +70,8 @@ def _local_expiry_warnings(access: ConnectionOptions) -> list[str]:
         except CipherMQError as error:
             found.append(str(error))
         else:
-            # `identity mount --state` leaves a copy without sealing keys, which no longer runs.
+            # `identity mount --state` leaves behind a copy without sealing keys. That copy is no
+            # longer used, so its warnings don't matter.
             found += about["warnings"] if about["sealing_keys"] else []
     return found
 

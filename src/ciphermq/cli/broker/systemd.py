@@ -34,14 +34,17 @@ class Unit(NamedTuple):
 
 
 def executable(name: str, module: str) -> list[str]:
-    """Return this installation's command `name` by its full path, since systemd searches no user's
-    PATH. If the command is not installed, Python runs `module`."""
+    """Return the words that run this installation's command `name`.
+
+    The path is absolute, because systemd doesn't search a user's PATH. If the command is not
+    installed, Python runs `module` instead.
+    """
     command = Path(sys.executable).with_name(name)
     return [str(command)] if command.exists() else [sys.executable, "-m", module]
 
 
 def hardening(paths: Sequence[Path]) -> str:
-    """The settings that hide the rest of the machine, as far as `paths` allow it."""
+    """Return the settings that hide the rest of the machine, but leave `paths` reachable."""
     needed = [*paths, Path(sys.base_prefix)]  # a virtual environment uses another Python's files
 
     def inside(places: Iterable[Path]) -> bool:
@@ -77,7 +80,7 @@ def passphrase(file: Path | None, *, needed: str) -> tuple[str, str]:
     if file is not None:
         if not file.is_file() or not str(file).isprintable():
             raise UsageError(f"--passphrase-file {str(file)!r}: there is no such file")
-        # systemd reads it as root, and shows it to this service alone.
+        # systemd reads the file as root, and shows it only to this service.
         line = f"LoadCredential=passphrase:{str(file.absolute()).replace('%', '%%')}\n"
         return line, " --passphrase-file ${CREDENTIALS_DIRECTORY}/passphrase"
     if command := os.environ.get(PASSPHRASE_COMMAND):
@@ -99,7 +102,7 @@ def owner(path: Path) -> str:
 
 
 def unreachable(user: str, paths: Iterable[Path], *, opened: Sequence[Path] = ()) -> str | None:
-    """Why a unit that runs as `user` can't reach this installation or one of `paths`; else None.
+    """Return why `user`'s unit can't reach this installation or one of `paths`, or None if it can.
 
     A unit has no capabilities, so the modes of directories count for root too. The directories
     `opened` are not checked, because the installation changes their modes.
@@ -128,7 +131,8 @@ def may_write(user: str, directory: Path) -> bool:
 def _is_permitted(user: str, directory: Path, permission: int) -> bool:
     """Return whether `user` has a permission, which is given as its mode bit for "others".
 
-    True also if the modes don't tell: the directory is yet to be made, or has an ACL.
+    The result is also True if the mode can't decide: the directory doesn't exist yet, or has an
+    ACL.
     """
     import pwd
 
@@ -149,12 +153,12 @@ def _is_permitted(user: str, directory: Path, permission: int) -> bool:
 
 
 def command_line(words: Iterable[str]) -> str:
-    """A command line for ExecStart, where systemd also replaces $VARIABLES."""
+    """Return a command line for ExecStart, with "$" escaped because systemd expands variables."""
     return " ".join(quoted(word).replace("$", "$$") for word in words)
 
 
 def quoted(word: str) -> str:
-    """One word for systemd: it reads quotes, backslashes and %-specifiers."""
+    """Quote one word for systemd, which interprets quotes, backslashes and %-specifiers."""
     word = word.replace("%", "%%")
     if word.isprintable() and not set(word) & set(" \t'\"\\;"):
         return word

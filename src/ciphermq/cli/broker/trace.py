@@ -46,7 +46,7 @@ def trace(
 
 
 def _batch(message: str, found: dict[str, Any]) -> dict[str, Any]:
-    """A batch's row with ids and times formatted for people."""
+    """Return a batch's row with its ids and times formatted for people."""
     from ciphermq.protocol.ids import message_id, parse_message_id
 
     batch_id, index = parse_message_id(message)

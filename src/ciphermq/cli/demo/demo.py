@@ -1,9 +1,9 @@
 """``ciphermq demo``: send lines through a broker, or messages through a cluster, with kills.
 
-There are four processes, as in production: a broker, a sender with an Outbox, a receiver with an
-Inbox, and this one. It kills the others with SIGKILL, starts them again, and at the end compares
-the received lines with the sent ones. The other processes run as usual: this one only watches their
-files and their output.
+There are four processes: a broker, a sender with an Outbox, a receiver with an Inbox, and this
+supervisor. The supervisor kills the broker and the receiver with SIGKILL, starts them again, and at
+the end compares the received lines with the sent ones. The other processes run as they would in
+production: the supervisor only watches their files and their output.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _OPTIONS: Final = {
     "lose_broker": ("--lose-broker", ("--lose-broker",)),
     "postgres": ("--postgres", ("--lose-broker",)),
 }
-"""For each parameter, its option and the demos that have it."""
+"""For each parameter, its option and the demos that accept it. "" is the default demo."""
 
 
 class ClusterDemo(Protocol):
@@ -143,7 +143,7 @@ def demo(
 
 
 def _check_options(context: typer.Context, chosen: str) -> None:
-    """Refuse an option that the chosen demo doesn't have; "" is the usual one."""
+    """Refuse an option that the `chosen` demo doesn't have. "" is the default demo."""
     for name, (option, demos) in _OPTIONS.items():
         source = context.get_parameter_source(name)
         if source is not None and source.name == "COMMANDLINE" and chosen not in demos:
@@ -163,8 +163,10 @@ def _directory(keep: Path | None) -> Iterator[Path]:
 
 @contextmanager
 def _interrupted_by_signals() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP end the run like Ctrl-C. Any further signal is ignored until the
-    process has ended, so that it cleans everything up."""
+    """Make SIGTERM and SIGHUP end the run like Ctrl-C.
+
+    Further signals are ignored from then on, so that the process can finish cleaning up.
+    """
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     interrupted = False
 

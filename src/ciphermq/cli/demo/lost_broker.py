@@ -37,12 +37,14 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 MIN_MESSAGES: Final = 100
-"""With fewer, some steps would have no message."""
+"""The fewest messages for this demo. With fewer, some steps would have no message."""
 
 _BROKER: Final = "broker"
 _WORKERS: Final = ("worker-1", "worker-2", "worker-3")
 _IN_FLIGHT: Final = 0.05
-"""The share of the orders by which the shop is ahead of each step, so that a kill hits work."""
+"""At each step, the shop is this share of the orders ahead of the payments, so that a kill
+interrupts work in progress.
+"""
 _PILED_UP: Final = 0.1
 """The share of the orders that only the broker and the Outbox have when the broker is deleted."""
 _POLL_INTERVAL: Final = 0.02
@@ -129,7 +131,10 @@ def _where_next(keep: Path | None) -> str:
 
 @contextmanager
 def _without_warnings() -> Iterator[None]:
-    """The demo's own client would warn of each new audit trail. The services' logs have that."""
+    """Suppress the warnings of the demo's own client during the block.
+
+    The client would warn of each new audit trail, and the services' logs already say that.
+    """
     logger = logging.getLogger("ciphermq")
     before = logger.level
     logger.setLevel(logging.ERROR)
@@ -318,7 +323,7 @@ class LostBrokerRun:
     async def _until(
         self, count: Callable[[], Awaitable[int]], enough: Callable[[int], bool], what: str
     ) -> int:
-        """Wait until a count is `enough`, for as long as it changes and no process fails."""
+        """Wait until `enough` accepts the count. Fail if the count stalls or a process fails."""
         before, changed = -1, time.monotonic()
         while True:
             for name, process in self._processes.items():

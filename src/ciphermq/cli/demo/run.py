@@ -108,7 +108,7 @@ class DemoRun:
         console: Console,
         softhsm: bool = False,
     ) -> None:
-        """`softhsm`: store the receiver's key on a SoftHSM token, which is made for the run."""
+        """With `softhsm`, the receiver's key is stored on a SoftHSM token made for this run."""
         self._softhsm = softhsm
         self._directory = directory
         self._messages = messages
@@ -194,7 +194,7 @@ class DemoRun:
     # --- watching -------------------------------------------------------------------------------
 
     def _shares(self, sender: CommandProcess) -> Iterator[float]:
-        """Yield the received share again and again, until everything is received and the sender has
+        """Keep yielding the share received so far, until all has arrived and the sender has
         ended."""
         total = self._sent.stat().st_size
         size, changed = 0, time.monotonic()
@@ -250,8 +250,11 @@ def _checksum(data: bytes) -> str:
 
 
 def real_lines(count: int) -> tuple[list[bytes], str]:
-    """Get `count` lines of text from this machine, and the name of their source: word lists, lists
-    of installed files, or else Python's library. The lines are repeated if there are fewer."""
+    """Return `count` lines of text from this machine, and the name of their source.
+
+    The source is the word lists, the lists of installed files, or else Python's library. If it has
+    too few lines, they are repeated.
+    """
     for source, paths in (
         ("words of /usr/share/dict", Path("/usr/share/dict").glob("*")),
         ("this machine's package lists", Path("/var/lib/dpkg/info").glob("*.list")),

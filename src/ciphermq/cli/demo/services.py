@@ -23,7 +23,9 @@ SHOP: Final = "shop"
 BILLING: Final = "billing"
 QUEUE: Final = "orders"
 DATABASE_VARIABLE: Final = "DEMO_DATABASE"
-"""A service's file or URL. A URL has a password, so it is not an argument."""
+"""The variable with a service's database file or URL. A URL contains a password, so it must not be
+passed on the command line.
+"""
 
 _TABLES: Final = {
     SHOP: "CREATE TABLE orders (number integer PRIMARY KEY)",

@@ -17,14 +17,16 @@ from watchfiles import Change, awatch
 from ciphermq.errors import UsageError
 
 _DEBOUNCE_MS: Final = 300
-"""The longest wait for further changes. Databases in the directory may never stop changing."""
+"""The longest wait for further changes before a group of changes is reported. A limit is needed,
+because a database in the directory may never stop changing.
+"""
 
 _FILE_CLOCK_LAG: Final = 0.02
 """The kernel stamps files with a coarse clock, which is up to this many seconds behind."""
 
 
 def watched_directories(targets: Iterable[str], others: Iterable[Path]) -> list[Path]:
-    """The current directory, `others`, and the directories of targets that are given as paths."""
+    """Return the directories to watch: the current one, `others`, and those of file targets."""
     named = [Path(target.partition(":")[0]).parent for target in targets]
     found = {path.resolve() for path in (Path(), *named, *others) if path.is_dir()}
     return sorted(path for path in found if found.isdisjoint(path.parents))
@@ -48,7 +50,7 @@ async def changed_sources(directories: Sequence[Path]) -> AsyncIterator[set[str]
 
 
 async def _changes(directories: Sequence[Path]) -> AsyncIterator[set[tuple[Change, str]] | None]:
-    """Yield the watcher's events, and None where some may be missing."""
+    """Yield the watcher's events, or None when events may have been missed."""
     has_failed = False
     while True:
         try:
@@ -69,7 +71,8 @@ async def _changes(directories: Sequence[Path]) -> AsyncIterator[set[tuple[Chang
                 f"the source files can't be watched ({error}): set WATCHFILES_FORCE_POLLING=1"
             ) from error
         except (RuntimeError, ExceptionGroup):
-            # The watcher ends at an event that it can't report, as for a name that is not UTF-8.
+            # The watcher fails on an event that it can't report, such as for a file name that is
+            # not UTF-8. Restart the watcher.
             if has_failed:
                 yield None
             has_failed = True
@@ -77,12 +80,12 @@ async def _changes(directories: Sequence[Path]) -> AsyncIterator[set[tuple[Chang
 
 
 def _is_source(path: str) -> bool:
-    """Hidden files, such as Emacs's lock ``.#shop.py``, are no modules."""
+    """Return whether `path` is a module. Hidden files, such as Emacs's ``.#shop.py``, are not."""
     return path.endswith(".py") and not Path(path).name.startswith(".")
 
 
 def _sources_in(directories: Iterable[Path], since: float = 0.0) -> set[str]:
-    """The Python files under `directories` that have changed after the time `since`."""
+    """Return the Python files under `directories` that have changed since the time `since`."""
     found: set[str] = set()
     for parent, _, names in chain.from_iterable(map(os.walk, directories)):
         for name in filter(_is_source, names):
@@ -93,7 +96,10 @@ def _sources_in(directories: Iterable[Path], since: float = 0.0) -> set[str]:
 
 
 def delete_bytecode(sources: Iterable[str]) -> None:
-    """Python misses a change that keeps a file's size and the second of its modification."""
+    """Delete the cached bytecode of `sources`.
+
+    Python would miss a change that leaves a file's size the same and falls into the same second.
+    """
     for source in sources:
         with suppress(OSError):
             Path(cache_from_source(source)).unlink()

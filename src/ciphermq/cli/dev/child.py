@@ -39,11 +39,12 @@ from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE, URL_VA
 # ruff: noqa: SLF001 - a service shows its handlers only to CipherMQ's own code
 
 DEV_STOP_TIMEOUT: Final = 10.0  # limit
-"""How long `ciphermq dev` lets a process finish before it kills it. A developer is waiting, and an
-interrupted handler gets its message again."""
+"""How long `ciphermq dev` lets a process finish before killing it. The time is short, because a
+developer is waiting, and an interrupted handler gets its message again.
+"""
 
 _NEXT_STOP: Final = 2.0
-"""Seconds after a debugger's stop in which the developer may still be stepping."""
+"""For this many seconds after a debugger has resumed, the developer may still be stepping."""
 
 
 class SupervisorLink:
@@ -58,7 +59,10 @@ class SupervisorLink:
         debugger.UnstoppedThread(target=self._serve, name="ciphermq dev", daemon=True).start()
 
     def request_access(self, name: str, senders: list[str]) -> tuple[str, str]:
-        """Wait until the service and its senders have identities. Return its own, and the URL."""
+        """Wait until the service and its senders have identities.
+
+        Return the service's identity and the broker's URL.
+        """
         self._send({"name": name, "senders": senders})
         answer = self._answers.get()
         return answer["identity"], answer["url"]
@@ -86,7 +90,8 @@ class SupervisorLink:
 class _TypedInput(io.RawIOBase):
     """Standard input that asks the supervisor for each line, since all services share a terminal.
 
-    Descriptor 0 remains empty, so a program that a handler starts can't take a debugger's input.
+    The real descriptor 0 has no input, so a program that a handler starts can't consume what was
+    typed for a debugger.
     """
 
     def __init__(self, link: SupervisorLink, marker: str) -> None:
@@ -112,7 +117,7 @@ class _TypedInput(io.RawIOBase):
 
 
 def _first_imported(paths: Iterable[str]) -> str:
-    """One of the files that this process has imported, or the empty string."""
+    """Return one of `paths` that this process has imported, or "" if there is none."""
     modules = [each for each in sys.modules.copy().values() if issubclass(type(each), ModuleType)]
     # `getattr` would make a lazy module load itself.
     files = [object.__getattribute__(each, "__dict__").get("__file__") for each in modules]
@@ -123,8 +128,8 @@ def _first_imported(paths: Iterable[str]) -> str:
 def _set_up_django() -> None:
     """Set up the Django project of the current directory, if there is one.
 
-    Only manage.py knows the settings, and it may also extend the path or read a .env file. So it
-    is run, with a command that does nothing else.
+    Only manage.py knows the settings, and it may also extend the path or read a .env file. So run
+    manage.py, with a command that does nothing.
     """
     manage = Path("manage.py").absolute()
     if not manage.is_file() or b"execute_from_command_line" not in manage.read_bytes():
@@ -145,7 +150,8 @@ def _run_service(link: SupervisorLink, target: str) -> None:
         service = load_service(target)
         senders = [name for each in service._handlers.values() for name in each.senders]
         identity, url = link.request_access(service.name, senders)
-        # The application may have read a .env file, and its handlers may have clients of their own.
+        # The application may have overwritten these variables from a .env file. Set them again,
+        # because its handlers may create clients of their own.
         os.environ.update({HOME_VARIABLE: home, IDENTITY_VARIABLE: identity, URL_VARIABLE: url})
         service._identity = identity
         service._url = url
@@ -163,7 +169,8 @@ def main(descriptor: str, marker: str, target: str | None = None) -> int:
             Logins.link_lifetime = HTTP_LOGIN_LIFETIME
             server(home=Path(os.environ[HOME_VARIABLE]), as_json=True)
         else:
-            # A buffered reader has a lock, which a thread at a prompt would hold at the exit.
+            # Use no buffered reader: it has a lock, which a thread that waits at a prompt would
+            # still hold when the process exits.
             typed: Any = _TypedInput(link, marker)
             sys.stdin = io.TextIOWrapper(typed, encoding="utf-8")
             _run_service(link, target)

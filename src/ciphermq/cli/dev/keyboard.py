@@ -12,7 +12,9 @@ from ciphermq._common.threads import in_daemon_thread
 from ciphermq.cli.dev.log import MergedLog
 
 _NEXT_PROMPT: Final = 0.3
-"""Seconds for a debugger to show its next prompt, before another service's prompt is repeated."""
+"""After an answer, a debugger gets this many seconds to show its next prompt. Only then is another
+service's waiting prompt shown again.
+"""
 
 
 class _Prompt(NamedTuple):

@@ -27,14 +27,17 @@ from ciphermq.server.storage.presence import is_server_absent
 from ciphermq.transport.address import DEFAULT_PORT, parse_url
 
 _IGNORED_VARIABLES: Final = (URL_VARIABLE, IDENTITY_VARIABLE)
-"""These may name a production broker and its identity."""
+"""Variables that are not passed on, because they may name a production broker and identity."""
 
 _FILE_ONLY_SECTIONS: Final = ("DATABASE", "ENCRYPTION", "ENGINE", "STORAGE", "TLS", "TOKEN")
-"""Variables for these sections may name a production broker's data or keys."""
+"""Sections that only the file may set: a variable may name a production broker's data or keys."""
 
 
 class LocalDeployment:
-    """A deployment on loopback with unencrypted keys. Raises `UsageError` if `home` has another."""
+    """A deployment on loopback with unencrypted keys.
+
+    Raises `UsageError` if `home` holds any other kind of deployment.
+    """
 
     def __init__(self, home: Path, port: int | None, log: MergedLog) -> None:
         self._paths = Deployment(home)
@@ -72,7 +75,9 @@ class LocalDeployment:
         """Move the deployment to the `wanted` port, or to a free one if its own port is taken."""
         address, data = self._settings.server.address, self._settings.storage.directory
         if data.is_dir() and not is_server_absent(data):
-            return  # `ciphermq server` is running it, which the broker's start will report
+            # `ciphermq server` is using this deployment. Our own broker reports that when it
+            # starts.
+            return
         port = wanted or ports.reserve(address, self._held).port
         if port == address.port:
             return
@@ -109,20 +114,21 @@ class LocalDeployment:
         )
 
     def environment(self) -> dict[str, str]:
-        """The environment of a process that uses this deployment and no other."""
+        """Return the environment for a process that must use this deployment and no other."""
         kept = {name: value for name, value in os.environ.items() if name not in _IGNORED_VARIABLES}
         # Without the URL, a client would take it from a .env file or from a production identity.
         return kept | {HOME_VARIABLE: str(self._paths.home.absolute()), URL_VARIABLE: self.url}
 
     def broker_environment(self) -> dict[str, str]:
-        """The environment of a quiet broker, whose page doesn't collide with another project's."""
+        """Return the broker's environment, with a quiet log and a free port for its web page."""
         environment = {"CIPHERMQ_LOGGING__LEVEL": "warning"} | self.environment()
         if (page := self._settings.http.address) is not None and page.port:
             environment["CIPHERMQ_HTTP__ADDRESS"] = str(ports.reserve(page, self._held))
         return environment
 
     async def logged_in(self, page: str) -> str:
-        """Return a link to the broker's `page` that logs in the administrator, if that can be."""
+        """Return a link that logs the administrator in to `page`, or `page` itself if that
+        fails."""
         try:
             async with connect(self.url, identity=self._paths.admin, passphrase="") as client:
                 login = await client.ask(frames.Page)
@@ -132,11 +138,11 @@ class LocalDeployment:
         return f"{page}/#enter={login['token']}"
 
     def identity(self, name: str) -> Path:
-        """The directory of an identity."""
+        """Return the directory of the identity `name`."""
         return self._paths.identity(name).absolute()
 
     async def add_identities(self, names: Iterable[str]) -> None:
-        """Make the missing identities. Register their keys, so that messages can wait for them."""
+        """Make the missing identities, and register their keys so that others can send to them."""
         async with self._adding:
             for name in names:
                 if not self.identity(name).exists():

@@ -60,7 +60,7 @@ class MergedLog:
 
 def _print(text: str) -> None:
     encoding = sys.stdout.encoding or "utf-8"
-    # The processes must still stop in order when the terminal or the pipe is closed.
+    # The processes must still shut down cleanly when the terminal or the pipe is closed.
     with suppress(OSError):
         typer.echo(text.encode(encoding, "backslashreplace").decode(encoding), nl=False)
 

@@ -18,10 +18,14 @@ from ciphermq.cli.dev import child
 from ciphermq.cli.dev.log import lines_of
 
 _PROGRAM: Final = f"import sys, {child.__name__} as child; sys.exit(child.main(*sys.argv[1:]))"
-"""With ``-m``, tracebacks would count the frames of `child` as the application's."""
+"""The child's program, for ``python -c``. With ``-m``, tracebacks would count the frames of `child`
+as the application's.
+"""
 
 _LAST_OUTPUT: Final = 2.0
-"""How long an ended process's output is read. A daemon that it started may hold the pipe open."""
+"""How long to keep reading output after a process has ended. A limit is needed, because a daemon
+that the process started may hold the pipe open.
+"""
 
 
 class DevProcess:
@@ -37,7 +41,7 @@ class DevProcess:
         self._reader = reader
         self._writer = writer
         self.ended = asyncio.create_task(process.wait())
-        """Has the exit status as its result."""
+        """A task that ends with the process. Its result is the exit status."""
         self._prompts: set[asyncio.Task[None]] = set()
 
     @property
@@ -60,25 +64,30 @@ class DevProcess:
         self._writer.write(json.dumps(message).encode() + b"\n")
 
     async def receive(self) -> Any:
-        """Read a message from the control socket; None if the process has closed it."""
+        """Read a message from the control socket, or return None if the process has closed it."""
         with suppress(ConnectionError, asyncio.IncompleteReadError):
             return json.loads(await self._reader.readuntil())
         return None
 
     async def stop(self) -> None:
-        """End the process and those that it has started: in order, unless this is cancelled."""
+        """Stop the process with SIGTERM, and then kill whatever is left of its process group.
+
+        If this is cancelled, the group is killed at once.
+        """
         try:
             if self.is_at_prompt:
                 return  # it can't finish, so it is killed at once
             if self._process.returncode is None:
                 with suppress(ProcessLookupError):
-                    # `terminate` may reap the process, and asyncio would then log a warning.
+                    # Don't use `terminate`: it may reap the process, and asyncio would then log a
+                    # warning.
                     os.kill(self._process.pid, signal.SIGTERM)
             await asyncio.wait([self.ended], timeout=child.DEV_STOP_TIMEOUT)
         finally:
             for prompt in self._prompts:
                 prompt.cancel()
-            with suppress(ProcessLookupError, PermissionError):  # macOS, for a group of zombies
+            # macOS raises PermissionError for a group that has only zombies.
+            with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             await asyncio.wait([self.ended])
 
@@ -104,7 +113,8 @@ async def started(
 
     async with AsyncExitStack() as stack:
         ours, theirs = socket.socketpair()
-        # Not asyncio's own pipe, with which `wait` would also wait for the process's children.
+        # With asyncio's own pipe, `wait` would also wait for the process's children. So make the
+        # pipe here.
         source, sink = os.pipe()
         pipe = stack.enter_context(os.fdopen(source, "rb"))
         with theirs, os.fdopen(sink, "wb"):
@@ -116,7 +126,7 @@ async def started(
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=sink,
                 stderr=sink,
-                # Without a buffer, a log line could come between the words of one `print`.
+                # Keep output buffered, or a log line could land in the middle of a `print`.
                 env={**environment, "PYTHONIOENCODING": "utf-8", "PYTHONUNBUFFERED": ""},
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,  # Ctrl-C must not stop the broker before the services

@@ -66,7 +66,10 @@ class ServiceReloader:
                 self._note_restart(min(self._changed))
 
     async def _wait_for_debugger(self, process: DevProcess) -> None:
-        """A restart would end the developer's session, and many editors save by themselves."""
+        """Wait until the developer has left the debugger.
+
+        A restart would end the debugging session, and many editors save files automatically.
+        """
         if await _is_debugged(process):
             self._log.note(f"{self._target} restarts when you leave the debugger")
             while await _is_debugged(process):  # noqa: ASYNC110 - it is another process

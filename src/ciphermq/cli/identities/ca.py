@@ -116,7 +116,7 @@ def sign(
     if companion is not None:
         check_companion(asked, companion)
     second = None
-    # A program that takes PEM files can't renew them.
+    # A program that uses PEM files can't renew them, so don't prepare it for renewal.
     rotation = None if plain else prepare_identity(authority, found)
     with distributing_crl(deployment, authority):
         if host:
@@ -322,8 +322,11 @@ def adopt(
 
 
 def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
-    """Warnings about what expires soon: the CA, its CRL, the broker's
-    certificate, and the newest certificate of each client that is not revoked."""
+    """Return warnings about what expires soon.
+
+    This covers the CA, its CRL, the broker's certificate, and the newest certificate of each client
+    that is not revoked.
+    """
     from cryptography import x509
 
     from ciphermq.crypto.pki import dates, renewing
@@ -338,7 +341,8 @@ def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
     server_path = deployment.server / SERVER_CERTIFICATE
     if server_path.is_file():
         certificate = x509.load_pem_x509_certificate(server_path.read_bytes())
-        if authority.is_enrolled(certificate):  # then the broker's own file is newer than this one
+        # An enrolled broker renews its certificate itself, so the file here may be outdated.
+        if authority.is_enrolled(certificate):
             certificate = [certificate, *renewing.history_of(authority, certificate)][-1]
         said = dates.certificate_warning(certificate, "the broker's certificate", now)
         found.append(said and f"{said}: run `ciphermq ca server`")

@@ -18,14 +18,17 @@ if TYPE_CHECKING:
 
 
 def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list[str], list[str]]:
-    """Copy the newest CRL to the broker's directory and to the identities on this machine. Returns
-    where it was copied, and where that failed, with the reason."""
+    """Copy the newest CRL to the broker's directory and to the identities on this machine.
+
+    Return the places that got the CRL, and the places that did not, each with the reason.
+    """
     from ciphermq.client.identity import enrol
 
     places, missed = [], []
     try:
         identities = deployment.identity_directories()
-    except OSError as error:  # the broker needs the CRL most
+    # Carry on, because the broker needs the CRL most of all.
+    except OSError as error:
         identities = [deployment.admin]
         missed.append(f"{deployment.identities} ({error.strerror})")
     # The lock keeps two simultaneous commands from leaving the older CRL with the broker.
@@ -58,8 +61,7 @@ def _give_to_broker(directory: Path, crl: RevocationList) -> None:
 
 
 def check_distributed(missed: list[str], then: str = "repeat the command") -> None:
-    """Raise `IdentityError` if the new CRL could not be copied everywhere; it says what to do
-    `then`."""
+    """Raise `IdentityError` if the new CRL missed any place. `then` is the error's advice."""
     if missed:
         raise IdentityError(
             "the CRL is issued and valid, but could not be copied to "
@@ -69,8 +71,11 @@ def check_distributed(missed: list[str], then: str = "repeat the command") -> No
 
 @contextmanager
 def distributing_crl(deployment: Deployment, authority: CaDirectory) -> Iterator[None]:
-    """Wrap the issuing of certificates. This renews the CRL if it would expire before
-    them; the new CRL is then copied, which is reported on standard error."""
+    """Wrap a block that issues certificates, and distribute the CRL if the block has renewed it.
+
+    Issuing renews the CRL if the CRL would expire before the new certificates. The renewal is
+    reported on standard error.
+    """
     from ciphermq.crypto.pki import dates
 
     before = authority.revocation_list().number

@@ -25,8 +25,10 @@ T = TypeVar("T")
 
 
 def complete_groups(ctx: typer.Context, incomplete: str) -> list[str]:
-    """The names of one's own groups that begin with `incomplete`, for shell completion. This must
-    not print or raise anything."""
+    """Return the identity's own groups that begin with `incomplete`, for shell completion.
+
+    This must not print or raise anything.
+    """
     from ciphermq.errors import CipherMQError
 
     home = ctx.params.get("home")

@@ -261,7 +261,7 @@ def unwrap(
 
 
 def _token_of(path: Path, module: Path | None, token: str | None, pin_file: Path | None) -> Token:
-    """The token of the identity in `path`, or the one that `token` names."""
+    """Open the token of the identity in `path`, or another token if `token` names one."""
     from ciphermq.client.identity.files import IdentitySettings
     from ciphermq.client.identity.tokens import open_token
 
@@ -272,7 +272,7 @@ def _token_of(path: Path, module: Path | None, token: str | None, pin_file: Path
 
 
 def _identity_unless(file: Path | None, identity: str | None, out: Path | None) -> str | None:
-    """The identity that the command is about; None if it is about `file`."""
+    """Return the identity that the command applies to, or None if it applies to `file`."""
     if file is None and identity is None:
         identity = os.environ.get("CIPHERMQ_IDENTITY") or None
     if (file is None) == (identity is None):

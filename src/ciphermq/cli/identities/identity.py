@@ -72,7 +72,7 @@ def add(
     authority = open_authority(deployment, passphrase_file)
     phrases: dict[str, str | None] = dict.fromkeys(names)
     if not no_passphrase:
-        # Ask for all first, so that an answer that is refused leaves nothing half done.
+        # Ask for all passphrases first, so that a refused answer leaves nothing half done.
         for name in names:
             phrases[name] = passphrases.new(
                 identity_passphrase_file,
@@ -114,7 +114,9 @@ def add(
         print(f"  ciphermq ca enrol {shlex.join(others)}{at}")
     print(f"\nNext:\n  ciphermq receive --identity {name}{at}")
     move = f"export {name}"
-    if production.is_on(authority):  # a copy of rotating keys would never delete them
+    # An exported copy that stays behind would never delete its rotating keys, so suggest moving
+    # them.
+    if production.is_on(authority):
         move = f"mount {name} {name}/identity --state {name}/state"
     print(f"  ciphermq identity {move}{at}       to take it to another machine")
 
@@ -190,7 +192,7 @@ def _described(path: Path) -> dict[str, Any]:
 
 
 def _elsewhere(deployment: Deployment, here: set[str]) -> list[dict[str, Any]]:
-    """Clients that the CA has certified and whose identities are on other machines."""
+    """Return the clients that the CA has certified and whose identities are on other machines."""
     from ciphermq.client.identity import view
     from ciphermq.crypto.pki import revoke
 

@@ -50,7 +50,8 @@ class RecordExport(Protocol):
         """Write the records into `folder`, and return the written files."""
 
 
-# `keys export` is no command of the extension, whose package is slow to import.
+# `keys export` is defined here and not in the extension, because the extension's package is slow to
+# import.
 RECORD_EXPORTS: Final = Seam[RecordExport]("record_exports")
 
 _ClientArgument = Annotated[
@@ -336,7 +337,7 @@ def prune(
     those of a schedule, which deletes them by itself.
     """
     identity = load_identity(access)
-    # Without them this identity could not change its groups any more.
+    # Without these keys, this identity could no longer change its groups.
     keep = identity.groups.own_keys()
     gone = identity.keys.prune(now_ms() - round(older_than * DAY * 1000), keep)
     said = f"Deleted {counted(len(gone), 'former sealing key')}."
@@ -370,7 +371,7 @@ def _trust_file(access: ConnectionOptions) -> Any:
 
 
 def _ask_for(access: ConnectionOptions, identity: Identity, name: str) -> VerifiedRecord:
-    """Get the newest key record of `name`, verified; the identity remembers it."""
+    """Fetch and verify the newest key record of `name`. The identity remembers the record."""
 
     async def question() -> VerifiedRecord:
         async with connected(access, identity) as client:
@@ -385,8 +386,7 @@ async def _register(access: ConnectionOptions, identity: Identity) -> None:
 
 
 def _offered(access: ConnectionOptions, identity: Identity, name: str) -> bytes:
-    """The hash of the certificate key that `name` has now, even when it differs from the trusted
-    one."""
+    """Return the hash of the certificate key that `name` has now, even if it is not trusted."""
     try:
         return _ask_for(access, identity, name).certificate_key_sha256
     except CertificateKeyChanged:

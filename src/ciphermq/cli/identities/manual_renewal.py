@@ -137,7 +137,10 @@ def _is_here(deployment: Deployment, name: str) -> bool:
 
 
 def _expiring(authority: CaDirectory, among: list[str]) -> list[str]:
-    """The clients whose certificates are due. One that expired long ago counts as retired."""
+    """Return the clients whose certificates are due for renewal.
+
+    A client whose certificate expired before the grace period counts as retired.
+    """
     from ciphermq.crypto.pki import dates
     from ciphermq.crypto.pki.renewal_request import due_ms
 
@@ -153,7 +156,7 @@ def _expiring(authority: CaDirectory, among: list[str]) -> list[str]:
 
 
 def _file_for(deployment: Deployment, name: str, out: Path | None) -> Path | None:
-    """The new file for an identity's certificate; None if it needs none."""
+    """Return the new file for an identity's certificate, or None if no file is needed."""
     is_here = _is_here(deployment, name)  # also checks the name
     if out is None:
         return None if is_here else check_new(Path(f"{name}.signed"))
@@ -175,7 +178,7 @@ def _hand_over(
     file: Path | None,
     broker: tuple[str, str],
 ) -> dict[str, Any]:
-    """Write the file, if there is to be one, and describe the renewal."""
+    """Write the certificate to `file`, if that is given, and describe the renewal."""
     from ciphermq.client.identity import enrol, view
     from ciphermq.crypto.pki import names
 

@@ -247,7 +247,7 @@ def _warn_of_forgotten(done: RenewalRun) -> None:
 
 
 def broker_of(deployment: Deployment, url: str | None) -> tuple[str, str]:
-    """The broker's URL and server name for `ca renew`. Raises `UsageError` if it can't run."""
+    """Return the broker's URL and server name. Raises `UsageError` if `ca renew` can't run."""
     from ciphermq.transport.address import parse_url
 
     if not deployment.authority().enrolment.active:
@@ -258,7 +258,10 @@ def broker_of(deployment: Deployment, url: str | None) -> tuple[str, str]:
 
 
 def warn_of_lapsed(authority: CaDirectory, names: Iterable[str]) -> None:
-    """Name those clients whose grace period is over: they can't ask, so no result has them."""
+    """Warn of the clients whose grace period is over.
+
+    Those clients can't ask for a renewal any more, so they appear in no other output.
+    """
     before_ms = now_ms() - authority.enrolment.grace_days * DAY * 1000
     newest = (authority.newest(name) for name in names)
     if lapsed := [each.name for each in newest if each and each.not_after_ms < before_ms]:

@@ -113,7 +113,8 @@ def revoke(
     targets = revoking.revoke(authority, targets, flag, now_ms())
     crl = authority.revocation_list()
     fresh = [target for target in targets if target.serial not in before.serials]
-    # Also when nothing new is revoked: an earlier run may have been stopped before this step.
+    # Distribute the CRL even if nothing new was revoked, because an earlier run may have been
+    # stopped before this step.
     places, missed = distribute_crl(deployment, authority)
     if as_json:
         entries = [
@@ -284,8 +285,7 @@ def _warn(deployment: Deployment, targets: list[RevocationTarget], at: str) -> N
         print(f"warning: {sentence}", file=sys.stderr)
 
 
-# --- as JSON
-# ----------------------------------------------------------------------------------------
+# --- as JSON --------------------------------------------------------------------------------------
 
 
 def _certificate_fields(serial: int, issued: Issued | None) -> dict[str, Any]:

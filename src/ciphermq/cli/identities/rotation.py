@@ -49,10 +49,10 @@ def schedule(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Have your sealing keys, and those of your groups, rotate and be deleted by themselves.
+    """Rotate and delete your sealing keys, and your groups' keys, automatically.
 
-    This writes the section rotation of identity.toml, and keeps the values that you don't give.
-    Give every copy of the identity the same section, and restart its processes.
+    The command writes the section `rotation` of identity.toml, and keeps the values that you don't
+    give. Give every copy of the identity the same section, and restart its processes.
     """
     from msgspec import structs
 
@@ -101,7 +101,7 @@ def schedule(
 
 
 def describe(path: Path, now_ms: int) -> tuple[dict[str, Any], list[str]]:
-    """The schedule of the identity in `path` as plain values, if it has one, and warnings."""
+    """Return the rotation schedule of the identity in `path`, if it has one, and warnings."""
     from ciphermq.client.identity import files, sealing_keys
     from ciphermq.client.identity.directory import IdentityDirectory
 
@@ -156,7 +156,7 @@ def _end_schedule(access: ConnectionOptions, *, as_json: bool) -> None:
 
     _chosen(access, everybody=False)
     identity = load_identity(access)
-    # In this order, the same command completes an interrupted one.
+    # The steps are in this order so that repeating the command completes an interrupted run.
     if identity.scheduled_keys is not None:
         identity.scheduled_keys.write_key_files()
         structs.replace(identity.settings, rotation=None).write(identity.path)

@@ -113,7 +113,7 @@ def mount(
     from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory, state_name
 
     path = lookup.find_for_client(name, home)
-    # A key in a mount could never be deleted.
+    # Rotating keys stay out of the mount, because a read-only mount could never delete them.
     rotates = files.IdentitySettings.read(path).rotation is not None
     source = IdentityDirectory(path)
     keys, place = (
@@ -129,7 +129,8 @@ def mount(
                 "the state directory of the former one, or a copy of it"
             )
         check_new(state / place)
-        # Before the mount is written: a second attempt would find that in its way.
+        # Create the state directory first. If that failed after the mount was written, a second
+        # attempt would find the mount in its way.
         with disk.writing(state):
             disk.make_private_directory((state / place).parent)
     try:
@@ -156,8 +157,10 @@ def mount(
 
 @contextmanager
 def _uninterrupted() -> Iterator[None]:
-    """Defer SIGTERM and SIGHUP, which would leave private keys in a hidden directory. After
-    SIGKILL, the next command that makes a directory there deletes it."""
+    """Defer SIGTERM and SIGHUP, which would leave private keys behind in a hidden directory.
+
+    After a SIGKILL, the next command that makes a directory in that place deletes the hidden one.
+    """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP})
     try:
         yield

@@ -1,1 +1,1 @@
-"""The commands ``send`` and ``receive``."""
+"""The commands for messages: ``send``, ``receive``, ``request``, ``run`` and ``outbox``."""
