@@ -145,3 +145,39 @@ def test_a_path_may_be_a_string_and_outlasts_a_change_of_directory(tmp_path, mon
         table.grow()
         table.put(b"alice", b"guest")
         assert (note, reader.get(b"alice")) == (b"note", b"guest")
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        ({"layout": "robin_hood"}, "choose one of robin-hood, hopscotch, cuckoo"),
+        ({"secret": b"password"}, "must have 16 bytes, not 8"),
+    ],
+)
+def test_a_rebuild_with_a_wrong_argument_leaves_the_table(tmp_path, mistake, message):
+    with create(path := tmp_path / "rights") as table:
+        table.put(b"alice", b"admin")
+        table.checkpoint()
+    arguments = {"layout": "robin-hood", "slots": 16, "key_size": 5, "value_size": 5}
+    with pytest.raises(ValueError, match=message):
+        create_table(path, **arguments | mistake)
+    with open_table(path)[0] as table:
+        assert table.get(b"alice") == b"admin"
+
+
+@pytest.mark.parametrize("size", [16, 24, 32])
+def test_readers_find_the_keys_of_a_table_with_a_long_secret(tmp_path, size):
+    path, secret = tmp_path / "rights", bytes(range(size))
+    with create_table(path, "cuckoo", slots=16, key_size=5, value_size=5, secret=secret) as table:
+        table.put(b"alice", b"admin")
+        with read_table(path) as reader:
+            assert reader.get(b"alice") == b"admin"
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_table_can_be_rebuilt_from_an_empty_source(tmp_path, layout):
+    with abandoned(path := tmp_path / "rights") as reader, create(path, layout, slots=0) as table:
+        assert reader.get(b"alice") is None
+        table.grow()
+        table.put(b"alice", b"guest")
+        assert reader.get(b"alice") == b"guest"

@@ -43,6 +43,7 @@ LAYOUTS: Final[dict[str, type[Layout]]] = {
 _KINDS: Final = list(LAYOUTS)
 """The layouts' names. A file stores an index into this list, so the order must not change."""
 
+_SECRET_SIZE: Final = 16
 
 _COPIED: Final = 4096
 """Records that are copied at once when a table grows."""
@@ -86,13 +87,20 @@ def create_table(
     Raises:
         TableInUse: The table at `path` has a writer.
         OSError: The disk has no space for the whole table.
-        ValueError: `layout` is unknown.
+        ValueError: `layout` is unknown, or `secret` is too short. The table at `path` stays as it
+            is.
     """
+    if layout not in LAYOUTS:
+        raise ValueError(f"unknown layout {layout!r}: choose one of {', '.join(LAYOUTS)}")
+    if 0 < len(secret) < _SECRET_SIZE:
+        raise ValueError(f"a table's secret must have {_SECRET_SIZE} bytes, not {len(secret)}")
     path = Path(path).absolute()
     check_unused(path)
     kind = _KINDS.index(layout)
-    sizes = LAYOUTS[layout].sizes(slots)
-    shape = Shape(kind, key_size, value_size, *sizes, secret or secrets.token_bytes(16))
+    sizes = LAYOUTS[layout].sizes(max(slots, 1))
+    # The file stores only the start of a longer secret, and the writer must hash as readers do.
+    secret = secret[:_SECRET_SIZE] or secrets.token_bytes(_SECRET_SIZE)
+    shape = Shape(kind, key_size, value_size, *sizes, secret)
     file = MappedFile.create(path, shape)
     file.publish()
     return HashTable(file)
