@@ -346,3 +346,17 @@ def test_a_router_that_closes_logs_what_it_has_read_ahead(certificates, dealer, 
         assert not caplog.messages
     router.close()
     assert re.findall(r"not received.*messages=(\d+)", caplog.text) == [str(len(MESSAGES) - 1)]
+
+
+def test_a_close_without_a_timeout_waits_for_the_server(certificates, dealer, caplog):
+    alice = dealer(address := nobody())
+    alice.send(b"early")
+    closing = threading.Thread(target=alice.close, args=(None,), daemon=True)
+    closing.start()
+    until(alice._closed.is_set, "the close has not begun")
+    with TlsRouter(server(certificates)) as router:
+        bind(router, address)
+        assert router.recv(timeout=SOON)[1] == b"early"
+        closing.join(SOON)
+        assert not closing.is_alive()
+    assert logged_counts(caplog.text) == []

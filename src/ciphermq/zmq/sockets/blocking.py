@@ -11,6 +11,7 @@ Any thread may use a socket at any time; see `lock`.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import ssl
 import threading
@@ -117,7 +118,7 @@ class BlockingSocket(BackgroundSocket):
         with self._socket_lock:
             self._push_on()
 
-    def close(self, timeout: Seconds = limits.LINGER) -> None:
+    def close(self, timeout: Seconds | None = limits.LINGER) -> None:
         """Wait until the peer has acknowledged all messages, end the sessions, and close.
 
         A warning says how many messages are still unacknowledged after `timeout`, or were in a
@@ -126,9 +127,9 @@ class BlockingSocket(BackgroundSocket):
         raise `UsageError`.
 
         Args:
-            timeout: How long to wait for a handshake and for the acknowledgements.
+            timeout: How long to wait for a handshake and for the acknowledgements. None: forever.
         """
-        timeout = to_seconds(timeout)
+        timeout = math.inf if timeout is None else to_seconds(timeout)
         if threading.get_ident() in self._waiting:
             self._closed_by_signal = True
             self._begin_close(timeout)
