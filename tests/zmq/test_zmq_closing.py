@@ -360,3 +360,16 @@ def test_a_close_without_a_timeout_waits_for_the_server(certificates, dealer, ca
         closing.join(SOON)
         assert not closing.is_alive()
     assert logged_counts(caplog.text) == []
+
+
+def test_the_warning_says_that_the_server_may_have_restarted(certificates, dealer, caplog):
+    with TlsRouter(server(certificates)) as first:
+        first.bind(address := nobody())
+        met(first, alice := dealer(address))
+        quiet(first, alice)
+        crash(first)
+    with TlsRouter(server(certificates)) as second:
+        bind(second, address)
+        alice.send(b"lost")
+        alice.close(SOON)
+    assert "it has restarted" in caplog.text

@@ -15,6 +15,7 @@ import pytest
 
 import ciphermq.zmq
 import ciphermq.zmq.asyncio
+import zmq
 from ciphermq._common import limits
 from ciphermq.client.identity import enrol, tokens
 from ciphermq.client.identity.identity import Identity
@@ -329,3 +330,11 @@ def test_the_sockets_for_an_event_loop_have_the_same_names() -> None:
     for name in ciphermq.zmq.__all__:
         here, there = getattr(ciphermq.zmq, name), getattr(ciphermq.zmq.asyncio, name)
         assert (here is there) is (name not in of_their_own)
+
+
+def test_a_zeromq_context_in_place_of_the_tls_context_is_named() -> None:
+    with zmq.Context() as context:
+        with pytest.raises(UsageError, match=r"TLS context, not a zmq\..*server_context"):
+            TlsRouter(context)
+        with pytest.raises(UsageError, match=r"TLS context, not a zmq\..*client_context"):
+            TlsReq(context, server_name="localhost")

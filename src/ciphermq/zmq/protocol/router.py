@@ -432,7 +432,8 @@ class RouterMachine:
         if head.kind in (PacketKind.DATA, PacketKind.REQUEST) and head.number == 0:
             return self._begin(key, head, now)
         if head.kind not in (PacketKind.ACK, PacketKind.RESET):
-            self._now.append(reset_message(envelope, head, "unknown here, or ended"))
+            reason = "it has restarted, or had ended the session earlier"
+            self._now.append(reset_message(envelope, head, reason))
         return None
 
     def _begin(self, key: tuple[Envelope, bytes], head: PacketHeader, now: float) -> _Entry | None:

@@ -42,10 +42,13 @@ _REASON: Final = 200
 def check_context(context: ssl.SSLContext, server_name: str | None = None) -> None:
     """Raise `UsageError` if no session can begin with this context and server name. Called early,
     because an error in an event loop would not reach the application."""
+    right = "server_context()" if server_name is None else "client_context() and a server_name"
+    if not hasattr(context, "wrap_bio"):  # such as the `zmq.Context` that pyzmq's sockets take
+        given = f"{type(context).__module__}.{type(context).__name__}"
+        raise UsageError(f"a socket needs a TLS context, not a {given}; give it a {right}")
     try:
         TlsPump(context, server_name=server_name)
     except (ssl.SSLError, ValueError) as error:
-        right = "server_context()" if server_name is None else "client_context() and a server_name"
         reason = getattr(error, "reason", None) or error
         raise UsageError(f"no TLS session can begin: {reason}; give it a {right}") from None
 
