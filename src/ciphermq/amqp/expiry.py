@@ -29,6 +29,10 @@ _RECHECK_MS: Final = 3600 * 1000
 _log = get_logger("amqp")
 
 
+def _export_command(name: str) -> str:
+    return f"ciphermq keys export FOLDER --identity {name}"
+
+
 class Expiry(NamedTuple):
     """The expiry date of a key record, a CRL or a certificate."""
 
@@ -145,10 +149,10 @@ class ExpiryWatch:
             return f"run `ciphermq groups renew`{export} as {owner!r}"
         if self._exported:
             return (
-                f"run `ciphermq keys export` as {name!r} again (after `identity renew`, if its "
-                "certificate ends too)"
+                f"run `{_export_command(name)}` (after `identity renew`, if its certificate "
+                "expires too)"
             )
-        return f"have {name!r} connect (after `identity renew`, if its certificate ends too)"
+        return f"have {name!r} connect (after `identity renew`, if its certificate expires too)"
 
     def _certificate_expiry(self) -> Expiry:
         name = self._identity.name
@@ -156,7 +160,7 @@ class ExpiryWatch:
         notice_ms = dates.certificate_notice_ms(begin_ms, end_ms)
         remedy = f"run `ciphermq identity renew {name}` where the CA is, and copy the files here"
         if self._exported:
-            remedy += "; if it receives messages, also run `ciphermq keys export` again"
+            remedy += f"; if it receives messages, also run `{_export_command(name)}`"
         title = f"the certificate of {name!r}"
         return Expiry("certificate", name, title, end_ms, notice_ms, remedy)
 

@@ -95,7 +95,7 @@ def test_a_record_that_nobody_renews_is_warned_of_once_a_day(company, go_to_day,
         assert len(caplog.messages) == warnings
     assert all(EXPORT in line and "'billing'" in line for line in caplog.messages)
     go_to_day(367)
-    with pytest.raises(KeyRecordExpired, match=EXPORT) as raised:
+    with pytest.raises(KeyRecordExpired, match=f"{EXPORT} FOLDER --identity billing`") as raised:
         company.sealer().seal(b"2 chairs")
     assert len(f"PRECONDITION_FAILED - nothing was sent: {raised.value}") <= 255
     export_records(company.deployment.load("billing"), company.keys)
