@@ -85,10 +85,7 @@ def check(
     queues = ", queues in RabbitMQ" if settings.engine.kind == "rabbitmq" else ""
     typer.echo(f"{path} is good: {where}, catalog in {catalog}{queues}")
     if policies is not None:
-        typer.echo(
-            "It was not tried whether RabbitMQ and PostgreSQL let the server in. "
-            f"{policies.summary}."
-        )
+        typer.echo(f"The logins to RabbitMQ and PostgreSQL were not tested. {policies.summary}.")
     if settings.server.connection_type is not None:
         typer.echo(
             "It is a configuration of CipherMQ 1.x, so 1.x clients can connect, also with TLS "

@@ -60,7 +60,7 @@ class LocalDeployment:
         self._choose_port(port)
         log.note(f"the keys in {home}/ are not encrypted: use them only for development")
         for name in filter(os.environ.get, _IGNORED_VARIABLES):
-            log.note(f"{name} is ignored here: unset it for your other programs too")
+            log.note(f"{name} is ignored here: unset it so that your other programs ignore it too")
 
     def _lock(self) -> None:
         try:
@@ -133,7 +133,7 @@ class LocalDeployment:
             async with connect(self.url, identity=self._paths.admin, passphrase="") as client:
                 login = await client.ask(frames.Page)
         except CipherMQError as error:
-            self._log.note(f"the page's link is not logged in: {error}")
+            self._log.note(f"the web page's link won't log you in as the administrator: {error}")
             return page
         return f"{page}/#enter={login['token']}"
 

@@ -61,8 +61,8 @@ def renderer(
         message = batch[0]
         if files is None:
             raise UsageError(
-                f"message {message.id} has {file.stat().st_size} bytes: say --files DIR to have "
-                "such content in files, or --raw to have only the content"
+                f"message {message.id} has {file.stat().st_size} bytes, too many to print: use "
+                "--files DIR to store such content in files, or --raw to write only the content"
             )
         return name(message, kept_files.keep(file, files, message.id, message.sender or ""))
 

@@ -367,7 +367,7 @@ class Relay:
             self._outbox.set_active_relay(self._wake)
             self._database.listen(self._notified)
             log = _log.debug if resumes else _log.info
-            log("this relay is the active one", outbox=self._database.place)
+            log("this process now sends the Outbox's messages", outbox=self._database.place)
 
     async def _end(self) -> None:
         """Forget all that was read from the tables."""
@@ -467,7 +467,7 @@ class Relay:
         if self._database.deposed:
             # In SQLite, the application's own migrations have the same effect as a restore.
             log = _log.debug if isinstance(self._database, SqliteRelayDatabase) else _log.warning
-            log("this relay stops sending for now", reason=str(error))
+            log("this process stops sending the Outbox's messages for now", reason=str(error))
         elif not self._parts.retries_forever or self._closing:
             raise error
         else:
@@ -486,7 +486,12 @@ class Relay:
             and (error := task.exception()) is not None
         ):
             place = self._database.place
-            _log.error("the relay has ended: nothing is sent", outbox=place, exc_info=error)
+            _log.error(
+                "the relay has failed, so this process no longer sends the Outbox's messages: "
+                "fix the error, and restart the process",
+                outbox=place,
+                exc_info=error,
+            )
 
     async def _check_drained(self) -> None:
         """A round had nothing to do: check whether the Outbox is empty.
