@@ -80,13 +80,13 @@ class ConnectionListener(Protocol):
         """Use `connection` from now on. Work begun on the previous one may still finish there."""
 
     def detach(self, connection: BrokerConnection) -> None:
-        """This connection has ended."""
+        """Called when `connection` has ended."""
 
     def ending(self, connection: BrokerConnection) -> None:
-        """The broker is closing this connection: the last moment to ack on it."""
+        """Called when the broker is closing `connection`. This is the last chance to ack on it."""
 
     def settled(self, connection: BrokerConnection) -> bool:
-        """Whether this listener awaits no answer on this connection."""
+        """Return whether this listener awaits no answer on this connection."""
 
 
 class ReconnectingConnection:
@@ -130,7 +130,7 @@ class ReconnectingConnection:
 
     @property
     def refusal(self) -> Exception | None:
-        """Why there is no connection, if TLS or the broker has refused the last attempt."""
+        """The error with which TLS or the broker refused the last attempt to connect, or None."""
         error = self._last_error
         if self.current is None and isinstance(error, TlsFailed | ProtocolNotOffered | Refused):
             return None if is_outage(error) else error
@@ -159,7 +159,7 @@ class ReconnectingConnection:
             raise UsageError("this client is closed")
 
     async def wait_connected(self, limit: float) -> BrokerConnection:
-        """The current connection; waits for one if needed.
+        """Return the current connection; waits for one if needed.
 
         Raises `WaitTimeout` after `limit` seconds.
         """
@@ -180,7 +180,7 @@ class ReconnectingConnection:
             self._waiting.pop(waiting, None)
 
     def describe(self) -> str:
-        """The state of the connection, for error messages."""
+        """Return the state of the connection, for error messages."""
         if self.current is not None:
             return f"the connection to {self.url} is up"
         down = self._loop.time() - self._down_since
@@ -353,18 +353,18 @@ class ReconnectingConnection:
     # --- called by the connections --------------------------------------------------------------
 
     def replace(self, connection: BrokerConnection) -> None:
-        """The broker wants this connection replaced."""
+        """Start opening a replacement for `connection`, as the broker has asked."""
         if connection is self._current:
             self.broker_clock = connection.clock
             self._changed.set()
 
     def ending(self, connection: BrokerConnection) -> None:
-        """The broker is closing the connection."""
+        """Tell the listeners that the broker is closing `connection`."""
         for listener in list(self._listeners):
             listener.ending(connection)
 
     def ended(self, connection: BrokerConnection, error: CipherMQError) -> None:
-        """A connection has ended."""
+        """Handle the end of `connection`: tell the listeners, and reconnect if it was current."""
         self._retiring.pop(connection, None)
         if connection is self._current:
             self._current = self.broker_clock = None

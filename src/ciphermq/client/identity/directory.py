@@ -79,7 +79,7 @@ class IdentityDirectory:
         self.path = path
         chosen = os.environ.get(STATE_VARIABLE, "").strip()
         self.state_was_chosen = bool(chosen)
-        # An identity that waits for its certificate has no state yet.
+        # An identity that still awaits its certificate has no state, so it is never mounted.
         certified = (path / files.CERTIFICATE).exists()
         self.mounted = certified and (self.state_was_chosen or _is_mount(path))
         self.state = path
@@ -105,7 +105,7 @@ class IdentityDirectory:
         return found
 
     def stamps(self) -> list[tuple[str, int, int]]:
-        """Values that change whenever a file of the mount does."""
+        """Return values that change whenever any of the mount's files changes."""
         # Kubernetes updates a volume by replacing a single link, so that link is enough.
         paths = [self.path / _GENERATION] if self._generation() else sorted(self.path.iterdir())
         found = [(each.name, each.stat()) for each in paths if each.exists()]
@@ -158,7 +158,8 @@ class IdentityDirectory:
                 f"the state directory {self.state} can't be read ({error.strerror}): give this "
                 f"user a place of its own in {STATE_VARIABLE}"
             ) from error
-        # In a shared place such as /var/tmp, another user could have prepared it with pins.
+        # In a shared place such as /var/tmp, another user could have created the directory, and put
+        # false pins into it.
         if found.st_uid != os.geteuid() or found.st_mode & stat.S_IWOTH:
             raise IdentityError(
                 f"the state directory {self.state} belongs to another user, or everybody can write "
@@ -197,7 +198,7 @@ class IdentityDirectory:
             yield
 
     def trust(self) -> TrustFile:
-        """The identity's trust file, with the pins of the mount."""
+        """Return the identity's trust file, with the pins of the mount."""
         if not self.mounted:
             return TrustFile(self.path / files.TRUST)
         self.check_state()
@@ -206,7 +207,9 @@ class IdentityDirectory:
     # --- certificates -------------------------------------------------------------------------
 
     def certificate(self, name: str = files.CERTIFICATE) -> x509.Certificate:
-        """The identity's certificate, or the one in the file `name`. Raises `IdentityError`."""
+        """Return the identity's certificate, or the one in the file `name`. Raises
+        `IdentityError`.
+        """
         return self._certificate(name)[1]
 
     def certificate_file(self, name: str = files.CERTIFICATE) -> Path:
@@ -389,7 +392,7 @@ class IdentityDirectory:
     def warnings(
         self, now_ms: int, *, needs_crl: bool = True, connecting: bool = False
     ) -> list[str]:
-        """Warnings for the owner: what expires soon, has expired, or is missing.
+        """Return warnings about whatever expires soon, has expired, or is missing.
 
         With `connecting`, leave out the warnings that self-renewal may resolve in a moment.
         """
@@ -422,7 +425,7 @@ class IdentityDirectory:
         )
 
     def state_warning(self) -> str | None:
-        """A warning that a mount's state directory is read-only, or is about to be full."""
+        """Return a warning that a mount's state directory is read-only, or is about to be full."""
         if not self.mounted:
             return None
         try:
@@ -491,7 +494,7 @@ def _set_aside(path: Path, crls: Sequence[RevocationList]) -> None:
 
 
 def _is_mount(path: Path) -> bool:
-    """Whether `path` can't be written, or is laid out for a mount."""
+    """Return whether `path` can't be written, or is laid out for a mount."""
     return (
         not os.access(path, os.W_OK)
         or not path.stat().st_mode & stat.S_IWUSR  # for root, `os.access` ignores the mode
