@@ -71,7 +71,7 @@ _UNSEALABLE: Final = (BatchError, RowForged)
 """Errors of rows that can never be sealed. No refusal is among them: until then the broker was only
 asked for keys and the receipts' queue, and its answer must not cost a message."""
 
-_HOPELESS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, *_UNSEALABLE)
+_PERMANENT_ERRORS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, *_UNSEALABLE)
 """Errors that no retry can fix: the batch is too old, expired, or has the id of another."""
 
 _ROUNDS_WITHOUT_RETRIES: Final = 16
@@ -195,8 +195,8 @@ class ActiveRelay:
 
         `awaited`: somebody waits for the tables to be empty, so results are saved at once.
         """
-        looks = not self.polls.lingers(self._loop.time())
-        if looks and not self.closing:
+        may_query = not self.polls.lingers(self._loop.time())
+        if may_query and not self.closing:
             if await self.tracker.notice_loss():
                 self.paused.until.clear()
                 await self._review()
@@ -208,7 +208,7 @@ class ActiveRelay:
             await self._expire_held()
             await self._admit_retries()
         worked = await self._send_sealed()
-        if looks and not self.closing:
+        if may_query and not self.closing:
             if self.tracker.may_have_missed_loss:
                 # The publisher would send a new batch as it connects, ahead of the lost ones.
                 await self._in_thread(self._rows.database.renew)
@@ -247,7 +247,7 @@ class ActiveRelay:
             self._fail(route, error, pause=False, messages=count)
         self.polls.expect_rows()  # the review may have marked rows for resending
 
-    async def keep_up(self) -> bool:
+    async def run_upkeep(self) -> bool:
         """Make sure that no message depends on a key that may be deleted, or on a time from a wrong
         clock. Returns whether the relay must begin again for that."""
         self._latest_ms = max(self._latest_ms, now := now_ms())
@@ -407,7 +407,7 @@ class ActiveRelay:
         for each in waiting:
             if each.route in self.paused or each.route in stopped:
                 continue
-            if self._is_error_early(each, sealed):
+            if self._must_defer_error(each, sealed):
                 continue
             try:
                 if (batch := await self._seal(each, streams)) is not None:
@@ -446,7 +446,7 @@ class ActiveRelay:
         ended = {each.route: each.is_last for each in taken}
         return all(ended.values()) and not (is_full or self._rows.is_behind)
 
-    def _is_error_early(self, waiting: WaitingMessages, sealed: list[BatchToStore]) -> bool:
+    def _must_defer_error(self, waiting: WaitingMessages, sealed: list[BatchToStore]) -> bool:
         """Whether these rows would pause their route before the rows ahead of them are through."""
         if waiting.error is None or isinstance(waiting.error, _UNSEALABLE):
             return False
@@ -523,7 +523,7 @@ class ActiveRelay:
             self.paused.confirmed(row.route)
             self._stalls.confirmed(row.route)
             self._parts.confirmed(row.count)
-        elif isinstance(error, _HOPELESS):
+        elif isinstance(error, _PERMANENT_ERRORS):
             self._failed.append(FailedBatch(row, error))
             self._fail(row.route, error, pause=False)
         elif isinstance(error, ConnectionLost):
@@ -534,9 +534,9 @@ class ActiveRelay:
             insort(self._unsent[row.route], row)
             if not isinstance(error, AfterRefusal):
                 self._fail(row.route, error)
-                self._take_back_after(row)
+                self._abandon_later_batches(row)
 
-    def _take_back_after(self, row: SealedRow) -> None:
+    def _abandon_later_batches(self, row: SealedRow) -> None:
         """A batch was refused, and waits: the later ones of its route must not overtake it."""
         stream = self._stream(row.route)
         for later, batch in list(self.in_flight.items()):

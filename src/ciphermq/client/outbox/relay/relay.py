@@ -121,7 +121,7 @@ class Relay:
         self._loop = asyncio.get_running_loop()
         self._thread = threads.Threads(1, "ciphermq outbox")
         self._changed = asyncio.Event()
-        self._looks_again = False
+        self._must_poll_once = False
         self._has_lingered = False
         """Whether the last round began too early to look for rows."""
         self._round = 0
@@ -402,9 +402,9 @@ class Relay:
         if (active := self._active) is None:
             await _wait_for(self._changed, OUTBOX_STANDBY)
             return
-        looks_again, self._looks_again = self._looks_again, False
-        active.polls.sleep = 0 if looks_again else await self._prepare_sleep(active)
-        if looks_again:
+        must_poll_once, self._must_poll_once = self._must_poll_once, False
+        active.polls.sleep = 0 if must_poll_once else await self._prepare_sleep(active)
+        if must_poll_once:
             await _wait_for(self._changed, polling.OUTBOX_BUSY_POLL)
         elif active.polls.sleep:
             longest = active.polls.longest_sleep(self._loop.time())
@@ -425,7 +425,7 @@ class Relay:
         return await self._database.prepare_sleep(self._rows.keys.has_rows)
 
     def _notified(self) -> None:
-        self._looks_again = True  # an older release reports no commit that follows at once
+        self._must_poll_once = True  # an older release reports no commit that follows at once
         self._wake()
 
     def _wake(self) -> None:
@@ -444,7 +444,8 @@ class Relay:
         if self._active is None and not self._closing:
             await self._begin()
         if (active := self._active) is not None:
-            if not self._closing and await active.keep_up():
+            must_restart = not self._closing and await active.run_upkeep()
+            if must_restart:
                 await active.save_results()
                 if active.error is None:
                     await self._end()
