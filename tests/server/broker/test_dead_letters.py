@@ -4,9 +4,10 @@ import pytest
 
 from ciphermq.errors import BadRequest, NotFound, QueueFull
 from ciphermq.protocol.topology import Binding, ExchangeSpec
-from ciphermq.server.broker.dead_letters import MAX_DEAD_DETAIL, MAX_DEAD_REASON
+from ciphermq.server.broker import dead_letters
+from ciphermq.server.broker.dead_letters import MAX_DEAD_DETAIL, MAX_DEAD_REASON, dead_letter_bit
 from ciphermq.server.broker.records import RecordKind
-from support.broker_rig import Connection, Rig, numbers
+from support.broker_rig import Connection, Rig, batch_id, numbers
 
 
 def reject(rig: Rig, queue: str = "q", *, reason: str = "bad-signature", detail: str = "") -> None:
@@ -353,3 +354,42 @@ def test_redrive_of_an_ordinary_queue_names_the_right_one() -> None:
         redrive(rig, "nowhere")
     assert redrive(rig) == 1
     assert redrive(rig) == 0
+
+
+# --- a single dead letter -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("since", ["nothing", "merge", "restart"])
+def test_a_dead_letter_is_found_without_reading_those_of_other_batches(
+    since: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig = Rig()
+    rig.queue()
+    broker_ids = []
+    for _ in range(20):
+        first_id = int.from_bytes(batch_id(rig.publish(count=2)), "big")
+        (held,) = rig.fetch(Connection(), messages=2)
+        for index in range(2):
+            rig.nack(held, index, requeue=False)
+            broker_ids.append(first_id + index)
+    if since == "merge":
+        for held in rig.fetch(Connection(), "dead.q", messages=40):
+            rig.nack(held, delay=0, tried=False)
+    elif since == "restart":
+        rig.restart()
+
+    read = []
+
+    def counting_bit(entry, broker_id):
+        read.append(entry)
+        return dead_letter_bit(entry, broker_id)
+
+    monkeypatch.setattr(dead_letters, "dead_letter_bit", counting_bit)
+    letters = rig.broker.dead_letters
+    for broker_id in broker_ids:
+        letters.drop(*letters.find("dead.q", broker_id))
+        with pytest.raises(NotFound):
+            letters.find("dead.q", broker_id)
+    assert rig.dead() == []
+    assert len(read) <= 2 * len(broker_ids)
+    assert not any(rig.broker.state.queue("dead.q").dead_entries(each) for each in broker_ids)

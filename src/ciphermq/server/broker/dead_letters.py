@@ -184,7 +184,7 @@ class DeadLetters:
         queue = self._state.queue(name)
         found = [
             (entry, bit)
-            for entry in queue.entries()
+            for entry in queue.dead_entries(broker_id)
             if (bit := dead_letter_bit(entry, broker_id))
             and not bit & queue.unacked_in(entry)
             and entry.pos <= self._state.durable

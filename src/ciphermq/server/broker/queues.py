@@ -20,7 +20,7 @@ from ciphermq._common import limits
 from ciphermq.errors import QueueFull
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap, Levels
-from ciphermq.protocol.ids import DEAD_PREFIX
+from ciphermq.protocol.ids import DEAD_PREFIX, INDEX_BITS
 from ciphermq.protocol.topology import DeadInfo, QueueInfo, QueueSpec
 from ciphermq.server.broker.history import CRASHES_BEFORE_ISOLATION, DeliveryHistory
 from ciphermq.server.broker.packing import PLACE_SHIFT, SIZE, SIZE_SHIFT, TIME
@@ -59,6 +59,10 @@ class Queue:
         self.siblings: dict[int, int] = {}
         """For each batch (by seq) that has several entries in this queue, the number of entries
         beyond the first. This happens when its messages arrive one by one.
+        """
+        self._dead_entries: dict[int, list[QueueEntry]] = {}
+        """The entries that are dead letters, by their batch's id without its index bits. A search
+        for an Outbox's id reads every dead letter, so each look-up must be quick.
         """
         self._payload_bytes: dict[int, int] = {}
         """The sizes of the manifests' payloads, by the entry's `pos`."""
@@ -169,6 +173,8 @@ class Queue:
         self.messages += messages
         if entry.batch.foreign:
             self.foreign_messages += messages
+        if entry.history is not None and entry.history.dead is not None:
+            self._dead_entries.setdefault(entry.batch.id >> INDEX_BITS, []).append(entry)
         seq = entry.batch.seq
         if entry.pos != seq and self.holds(entry.batch, besides=entry):
             self.siblings[seq] = self.siblings.get(seq, 0) + 1
@@ -181,6 +187,10 @@ class Queue:
         if batch.seq in self.siblings:
             return True
         return any(each.queue is self and each is not besides for each in batch.all_entries())
+
+    def dead_entries(self, broker_id: int) -> Iterable[QueueEntry]:
+        """Return the entries that may have the dead letter with this id."""
+        return self._dead_entries.get(broker_id >> INDEX_BITS, ())
 
     def count_page(self, page: QueuePage, sign: int) -> None:
         """Add or subtract the batches of a page, without reading it."""
@@ -214,7 +224,15 @@ class Queue:
             self.bytes -= entry.batch.size
         if self._payload_bytes:
             self.bytes -= self._payload_bytes.pop(entry.pos, 0)
+        if self._dead_entries and entry.dead is not None:
+            self._forget_dead_entry(entry)
         return True
+
+    def _forget_dead_entry(self, entry: QueueEntry) -> None:
+        key = entry.batch.id >> INDEX_BITS
+        self._dead_entries[key].remove(entry)
+        if not self._dead_entries[key]:
+            del self._dead_entries[key]
 
     def make_ready(self, entry: QueueEntry) -> None:
         """Make all messages of a new entry ready. The caller has already called `count_in`."""
