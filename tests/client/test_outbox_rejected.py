@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import re
 import secrets
 import sys
 import time
@@ -230,6 +231,29 @@ def test_status_shows_what_each_receivers_key_waits_for(steps):
     check("waiting")
     steps.fail(first)
     check("failed")
+
+
+@pytest.mark.parametrize("carols", ["waiting", "rejected", "failed"])
+def test_status_names_every_other_receiver_that_the_printed_retry_reaches(steps, carols):
+    first, _ = (steps.add(b"x", ["bob", "carol"], **HOLD) for _ in range(2))
+    steps.receipt(first, done=False)
+    if carols == "rejected":
+        steps.receipt(first, done=False, of="carol")
+    elif carols == "failed":
+        steps.fail(first)
+    status = steps.command("status")
+    named = re.findall(r"also resends it to (\w+)\): ciphermq outbox retry", status)
+    assert sorted(named) == ([] if carols == "waiting" else ["bob", "carol"])
+
+
+def test_status_prints_no_retry_for_a_rejected_message_whose_payload_is_gone(steps):
+    first, _ = (steps.add(b"x", **HOLD) for _ in range(2))
+    steps.receipt(first, done=False)
+    assert printed(steps.command("status"), "outbox retry")
+    steps.database.write(query("DELETE FROM ciphermq_outbox_kept"))
+    status = steps.command("status")
+    assert printed(status, "dead redrive")
+    assert not printed(status, "outbox retry")
 
 
 def test_only_the_rejected_messages_of_a_row_go_again(steps):

@@ -155,7 +155,8 @@ def status(
         if len(keys) > most_keys:
             keys.pop()
             print_note(f"more than {most_keys} keys have held messages: --keys lists more")
-        retryable = _retryable(outbox) if any(it.first_status == "failed" for it in keys) else ()
+        may_need_retry = any(key.first_status in ("failed", "rejected") for key in keys)
+        retryable = _retryable(outbox) if may_need_retry else {}
         resends = store_of(outbox).read(lost_messages.unfinished())
     for name, since_ms in sorted(resends.items()):
         print_note(
@@ -182,7 +183,7 @@ def status(
     if found.held:
         print(f"{found.held:,} held for their keys, the oldest for {found.oldest_held_age:,.0f} s")
     for key in keys:
-        for line in hints.of_key(key, retryable):
+        for line in hints.of_key(key, retryable.get(key.first_id, set())):
             print(printable(line))
     print_note(hints.login_note if keys or resends or found.rejected else "")
     for reader, count in found.left_out.items():
@@ -195,10 +196,15 @@ def status(
         )
 
 
-def _retryable(outbox: OutboxBase) -> set[tuple[str, tuple[str, ...]]]:
-    """Return the id and the receivers of each failed copy that can be sent again."""
-    entries = (entry for entry in outbox.failed() if entry.retryable)
-    return {(message_id, entry.receivers) for entry in entries for message_id in entry.message_ids}
+def _retryable(outbox: OutboxBase) -> dict[str, set[str]]:
+    """Return the receivers to which `retry` would send each failed or rejected message again."""
+    receivers: dict[str, set[str]] = {}
+    for entry in outbox.failed():
+        for message_id in entry.message_ids if entry.retryable else ():
+            receivers.setdefault(message_id, set()).update(entry.receivers)
+    for rejection in _rejected(outbox):
+        receivers.setdefault(rejection.message_id, set()).update(rejection.receivers)
+    return receivers
 
 
 @group.command()

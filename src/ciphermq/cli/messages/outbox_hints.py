@@ -11,8 +11,6 @@ import shlex
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Container
-
     from ciphermq.client.outbox.recovery.cancelling import SentCopy
     from ciphermq.client.outbox.status import KeyBacklog
 
@@ -63,27 +61,31 @@ class OutboxHints:
 
         return self.outbox("resend", "--to", to, "--since", dates.to_text(since_ms))
 
-    def of_key(
-        self, key: KeyBacklog, retryable: Container[tuple[str, tuple[str, ...]]]
-    ) -> list[str]:
+    def of_key(self, key: KeyBacklog, retry_reaches: set[str]) -> list[str]:
         """Return the lines that say what a key waits for, and how to make it go on.
 
-        `retryable` has the id and the receivers of each failed copy that can be sent again.
+        `retry_reaches` has the receivers to which ``outbox retry`` would send the key's first
+        message again.
         """
         first, status = key.first_id, key.first_status
         # A copy that several receivers share is the message's only one, and `--to` refuses it.
         only_this_copy = ("--to", *key.receivers) if len(key.receivers) == 1 else ()
         cancel = self.outbox("cancel", first, *only_this_copy)
         retry = self.outbox("retry", first)
+        can_retry = retry_reaches.issuperset(key.receivers)
+        # `retry` has no `--to`, so the operator must learn who else would get the message.
+        others = ", ".join(sorted(retry_reaches.difference(key.receivers)))
+        side_effect = f" (this also resends it to {others})" if others else ""
         steps = {}
         if status == "rejected":
             steps["to have it handled"] = _dead("redrive", key.queue, key.receivers, first)
-            steps["if its dead letter is lost, first"] = retry
+            if can_retry:
+                steps[f"to replace its dead letter, if that is lost{side_effect}"] = retry
             steps["to go on without it"] = cancel
         elif status == "failed":
             steps["to see why"] = self.outbox("failed", "--json")
-            if (first, key.receivers) in retryable:
-                steps["to send it again"] = retry
+            if can_retry:
+                steps[f"to send it again{side_effect}"] = retry
             steps["to go on without it"] = cancel
         elif status == "sent":
             steps["to see if it is a dead letter"] = _dead("list", key.queue, key.receivers)
