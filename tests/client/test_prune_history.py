@@ -9,6 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq.client.inbox import prune_history
+from ciphermq.errors import BadRequest
+from support.broker_rig import Rig
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -51,3 +53,8 @@ def test_a_note_from_a_clock_that_was_ahead_holds_up_no_later_note():
 
 def test_damaged_notes_only_delay_the_forgetting():
     assert decide(b"damaged", START_MS, START_MS) == decide(b"", START_MS, START_MS)
+
+
+def test_no_queue_can_have_the_name_of_the_row_with_the_notes():
+    with pytest.raises(BadRequest):
+        Rig().queue(prune_history.ROW)

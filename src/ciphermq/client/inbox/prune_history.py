@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 from ciphermq._common import limits
 
-ROW: Final = "ciphermq: prunes"
-"""The row of `ciphermq_inbox_streams` that has the notes. No queue can have this name, so older
-releases ignore the row, and the notes need no migration."""
+ROW: Final = "ciphermq\tprunes"
+"""The row of `ciphermq_inbox_streams` that has the notes. Every other row has a queue's name, which
+can't contain a tab. So older releases ignore this row, and the notes need no migration."""
 
 _NOTE: Final = struct.Struct(">qq")
 _HOUR_MS: Final = 3_600_000
