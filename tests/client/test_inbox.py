@@ -596,6 +596,7 @@ def test_a_clock_that_runs_ahead_makes_nothing_forgotten(path: Path) -> None:
         with Inbox(path, remember=30 * DAY, clock=lambda: clock[0]) as inbox:
             if ahead == 3650 * DAY:
                 do(inbox, arrival(made=made))
+                Inbox(path, remember=30 * DAY, clock=lambda: made).close()  # an earlier prune
             inbox.prune()
             assert admit(inbox, arrival(made=made)) == []
             assert inbox.duplicates == 3
@@ -608,9 +609,10 @@ def test_new_batches_are_taken_after_all_clocks_were_ahead(path: Path, whole: bo
         (batch,) = admit(inbox, arrival(1, made=start))
         with inbox.transaction(batch if whole else batch[0]):
             pass
-        inbox.prune()
         now = start + 365 * DAY
         do(inbox, arrival(2, made=now))
+        inbox.prune()
+        now += 31 * DAY
         inbox.prune()
         inbox.prune()
         now = start + 3600
