@@ -15,9 +15,11 @@ from ciphermq import Receipts, Service
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.cli.messages.outbox import _open
+from ciphermq.cli.messages.outbox_hints import after_cancel
 from ciphermq.client.database.address import without_passwords
 from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.base import store_of
+from ciphermq.client.outbox.recovery.cancelling import SentCopy
 from ciphermq.errors import NoReceipt
 from ciphermq.protocol import ids
 from support.printed_commands import paste, printed
@@ -204,3 +206,14 @@ def test_a_printed_command_has_no_password(ledgers, monkeypatch):
 )
 def test_each_form_of_an_address_loses_only_its_passwords(address, public):
     assert without_passwords(address) == public
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("queue", ["a b", "it's; echo x", "$(echo x)`echo y`", '"*\\', "--help"])
+def test_a_printed_command_reaches_a_queue_of_any_name(queue, broker, monkeypatch, capsys):
+    for name, value in broker.environment("admin").items():
+        monkeypatch.setenv(name, value)
+    message_id = ids.message_id(ids.new_batch_id(now_ms()), 0)
+    _, drop = after_cancel([SentCopy(message_id, queue, ("admin",), is_rejected=True)])
+    assert paste(drop) != 0  # the broker has no such queue, and says which one was asked for
+    assert repr(f"dead.{queue}") in capsys.readouterr().err
