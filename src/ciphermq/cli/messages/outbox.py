@@ -105,8 +105,8 @@ def relay(
 ) -> None:
     """Send an Outbox's messages until SIGTERM, and then hand over to another relay.
 
-    It waits for the database, for the broker, and while another relay is active. It logs to
-    standard error, and ends with an error that waiting can't fix.
+    The relay waits while the database or the broker is unavailable, and while another relay is
+    sending. It logs to standard error, and exits on an error that waiting can't fix.
     """
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.cli.common.logs import logging_to_stderr
@@ -133,14 +133,17 @@ def relay(
 @group.command()
 def status(
     database: DatabaseArgument,
-    most_keys: Annotated[int, typer.Option("--keys", min=1, max=2**32, help="Keys to list.")] = 10,
+    most_keys: Annotated[
+        int, typer.Option("--keys", min=1, max=2**32, help="List this many keys.")
+    ] = 10,
     as_json: JsonOption = False,
 ) -> None:
-    """Count the messages that wait, that lack a receipt, that have failed or were rejected.
+    """Count the messages that are waiting, lack a receipt, have failed or were rejected.
 
-    It also lists each destination that has messages, with the oldest one's id, and each revoked
-    reader that was left out. For the keys that have waited longest, it names the message that
-    the others are held behind, and prints the commands that let the key go on.
+    The command also lists each destination that has messages, with the id of its oldest message,
+    and each reader that was left out because it is revoked. Messages with the same key are sent in
+    order, so one message can hold up the later ones. For the keys that have waited longest, the
+    command names that message, and prints the commands that unblock the key.
     """
     import msgspec
 
@@ -181,7 +184,10 @@ def status(
             "unavailable; if a relay is running, its log has the reason"
         )
     if found.held:
-        print(f"{found.held:,} held for their keys, the oldest for {found.oldest_held_age:,.0f} s")
+        print(
+            f"{found.held:,} held behind an earlier message with the same key, the oldest for "
+            f"{found.oldest_held_age:,.0f} s"
+        )
     for key in keys:
         for line in hints.of_key(key, retryable.get(key.first_id, set())):
             print(printable(line))

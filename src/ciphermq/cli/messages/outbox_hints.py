@@ -18,7 +18,7 @@ _ADVICE = {
     "waiting": "see the relay's log",
     "sent": "see the logs of the receiver and the relay",
     "staged": "a resend has not finished",
-    "failed": "see why it has failed, and correct that",
+    "failed": "find out why that message failed, and fix the cause",
     "rejected": "repair the receiver first",
     "done": "a relay of 2.0.0b4 has not released its key",
 }
@@ -99,8 +99,8 @@ class OutboxHints:
 def after_cancel(copies: list[SentCopy]) -> list[str]:
     """Return the lines that say how to drop the dead letters of cancelled messages."""
     headings = {
-        True: "Now drop the dead letters, or the next redrive has these messages handled:",
-        False: "If these messages are dead letters, drop those, or a redrive has them handled:",
+        True: "Now drop the dead letters. Otherwise the next redrive delivers these messages:",
+        False: "If these messages are dead letters, drop them. Otherwise a redrive delivers them:",
     }
     lines = []
     for is_rejected, heading in headings.items():
