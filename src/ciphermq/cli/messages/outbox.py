@@ -274,7 +274,11 @@ def rejected(database: DatabaseArgument, as_json: JsonOption = False) -> None:
 
 
 def _require_rejected_tables(outbox: OutboxBase, database: str, *, writes: bool) -> None:
-    """An empty list must not hide that nothing was kept. In SQLite, the relay makes the tables."""
+    """Raise `StoreError` if PostgreSQL lacks the tables for rejected messages.
+
+    An empty list would hide that nothing was kept. SQLite needs no check, because the relay creates
+    the tables there.
+    """
     from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.rejected_messages import NOT_MIGRATED, can_read, has_tables
     from ciphermq.errors import StoreError
@@ -606,8 +610,11 @@ def _open(
 
 
 def _connect(path: Path) -> sqlite3.Connection:
-    """Open a file that has an Outbox. A mistyped name must not become an empty Outbox, and an
-    application's database must keep its mode and its journal."""
+    """Open a SQLite file that must already contain an Outbox.
+
+    A mistyped name must not create an empty Outbox, and an application's database must keep its
+    mode and its journal.
+    """
     import sqlite3
 
     with ExitStack() as stack:

@@ -1,7 +1,7 @@
 """The commands that ``ciphermq outbox`` tells an operator to run next.
 
-Operators paste these commands. So each is whole, is quoted for a shell, and names one message and
-one receiver wherever the command allows that.
+Operators paste these commands. So each command is complete, is quoted for a shell, and names one
+message and one receiver wherever the command allows that.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class OutboxHints:
         return self.outbox("resend", "--to", to, "--since", dates.to_text(since_ms))
 
     def of_key(self, key: KeyBacklog, retry_reaches: set[str]) -> list[str]:
-        """Return the lines that say what a key waits for, and how to make it go on.
+        """Return the lines that say what blocks a key, and how to unblock it.
 
         `retry_reaches` has the receivers to which ``outbox retry`` would send the key's first
         message again.
