@@ -15,7 +15,7 @@ from simulation.receivers import InboxReceiver
 
 NO_INBOX: Final = excuse(
     each_effect_happens_once_with_an_inbox,
-    "docs/reference/delivery.md",
+    "docs/concepts/exactly-once.md",
     "Without it, delivery is at least once",
 )
 

@@ -17,8 +17,8 @@ from simulation.receivers import InboxReceiver
 
 SEVERAL_CONSUMERS: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
-    "README.md",
-    "Without a key, order holds only for one sender, one routing key, one queue and one consumer",
+    "docs/concepts/order.md",
+    "Order holds for one sender, one route, one queue and one consumer",
 )
 
 

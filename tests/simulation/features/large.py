@@ -25,7 +25,7 @@ from simulation.senders import DirectSender
 
 _OVERTAKEN: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
-    "docs/reference/delivery.md",
+    "docs/concepts/order.md",
     "what is sent meanwhile comes first",
 )
 

@@ -19,7 +19,7 @@ from simulation.receivers import InboxReceiver
 
 _NOT_COMMITTED: Final = excuse(
     each_effect_happens_once_with_an_inbox,
-    "docs/reference/delivery.md",
+    "docs/concepts/exactly-once.md",
     "can happen twice if the machine dies between the effect and the commit",
 )
 
