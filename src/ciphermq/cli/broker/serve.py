@@ -139,7 +139,7 @@ def _asked_to_stop(stop: asyncio.Event, asked: list[float]) -> None:
     if asked and now - asked[0] > SAME_REQUEST:
         # The user doesn't want to wait. Nothing is lost, since the journal survives a killed
         # process.
-        print("ciphermq: second signal: exiting without a clean shutdown", file=sys.stderr)
+        print("ciphermq: second signal: exiting at once, without a clean shutdown", file=sys.stderr)
         os._exit(1)
     asked.append(now)
     stop.set()
