@@ -6,9 +6,9 @@ import itertools
 from contextlib import contextmanager, suppress
 
 import pytest
-from sqlalchemy import create_engine, event, text
+from sqlalchemy import create_engine, event, inspect, text
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 from ciphermq import Service
 
@@ -19,6 +19,15 @@ PROGRAMS.append(("add", "commit", "add", "rollback", "add", "commit", "add", "ro
 CASES = list(
     itertools.product(("own", "view", "joined"), CLEAN_UPS, ("info", "attribute", "outside"))
 )
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Note(Base):
+    __tablename__ = "notes"
+    number: Mapped[int] = mapped_column(primary_key=True)
 
 
 class Application:
@@ -133,6 +142,57 @@ def test_a_failed_block_takes_only_its_own_work_with_it(engine):
                 if number == 2:
                     raise KeyError
     assert application.done == take_rows(engine) == [1, 3]
+
+
+@pytest.mark.parametrize("kind", ["own", "view", "joined"])
+@pytest.mark.parametrize("clean_up", ["after_rollback", "after_soft_rollback", "before_commit"])
+def test_the_work_of_a_released_savepoint_is_done_once(kind, clean_up, engine):
+    """With `before_commit`, the listener replaces its note of the new objects, as an index does."""
+    is_index = clean_up == "before_commit"
+    application = Application(engine, "after_rollback" if is_index else clean_up, "info")
+    session = application.session
+    if is_index:
+        event.listen(session, clean_up, lambda db: db.info.update(deferred={"mail": list(db.new)}))
+    service = Service("billing", database=session)
+
+    def add(db, number):
+        if is_index:
+            db.add(Note(number=number))
+        else:
+            application.add(db, number)
+
+    for steps in itertools.product(("release", "fail", "commit", "rollback"), repeat=2):
+        with block_of(service, session, kind) as db:
+            for number, step in enumerate(("release", *steps)):
+                if step in ("commit", "rollback"):
+                    add(db, number)
+                    getattr(db, step)()
+                    continue
+                with suppress(KeyError), db.begin_nested():
+                    add(db, number)
+                    if step == "fail":
+                        raise KeyError
+            db.commit()
+        done = [inspect(each).identity[0] if is_index else each for each in application.done]
+        assert done == take_rows(engine), steps
+        application.done.clear()
+
+
+def test_work_that_moves_to_the_parent_of_a_savepoint_is_done_once(engine):
+    sessions, done = sessionmaker(engine), []
+
+    @event.listens_for(sessions, "after_transaction_end")
+    def move_to_parent(db, transaction):
+        if transaction.nested:
+            db.info.setdefault("outer", []).extend(db.info.pop("inner", ()))
+
+    @event.listens_for(sessions, "after_commit")
+    def run(db):
+        done.extend(db.info.pop("outer", []) + db.info.pop("inner", []))
+
+    with Service("billing", database=sessions).transaction() as db, db.begin_nested():
+        db.info["inner"] = [1]
+    assert done == [1]
 
 
 def test_the_end_of_a_transaction_is_reported_after_its_commit(engine):

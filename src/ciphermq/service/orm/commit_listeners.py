@@ -134,6 +134,11 @@ class CommitListeners:
             if savepoint in self._own_savepoints:
                 self.save_notes(savepoint.parent)
                 self._check_end_of_savepoint()
+            elif self._note_takers or not _has_applications(self._end_listeners()):
+                # SQLAlchemy calls `after_commit` for the application's own savepoint too, so its
+                # work needs the same protection. But a listener for the savepoint's end may move
+                # the work to the parent transaction, and a restored copy would be done twice.
+                self.save_notes(savepoint.parent)
         elif not self.is_over and self.has_after_commit():
             self.save_notes(None)
             self._committing = session.get_transaction()
