@@ -160,6 +160,13 @@ async def test_an_async_scoped_session_is_the_handlers(engine, broker):
     assert stored(engine) == ["job 2", "view"]
 
 
+def test_a_send_with_flasks_db_is_told_to_use_its_session():
+    db = SQLAlchemy()
+    service = Service("billing", database=db)
+    with pytest.raises(UsageError, match=r"service\.send\(db\.session, "):
+        service.send(db, "job", to="billing")
+
+
 def test_the_current_application_counts_and_else_the_newest():
     db = SQLAlchemy()
     service = Service("billing", database=db)

@@ -88,7 +88,7 @@ class ServiceTransaction:
 
 
 def db_first(method: F) -> F:
-    """Name the mistake of a `send` whose `db` is missing, or comes after its payload."""
+    """Name the mistake of a `send` whose `db` is missing, misplaced or Flask's extension."""
 
     @wraps(method)
     def call(self: object, *args: Any, **kwargs: Any) -> object:
@@ -99,6 +99,12 @@ def db_first(method: F) -> F:
             raise UsageError(
                 f"write `service.{method.__name__}(db, payload, to=…)`, with the handler's `db` or "
                 "that of `service.transaction()`"
+            )
+        db = args[0] if args else kwargs.get("db")
+        if hasattr(type(db), "init_app") and not is_of_database(db):  # a Flask extension
+            raise UsageError(
+                "Flask-SQLAlchemy's `db` is not a session: write "
+                "`service.send(db.session, payload, to=…)`"
             )
         return method(self, *args, **kwargs)
 
