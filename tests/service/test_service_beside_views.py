@@ -87,6 +87,7 @@ def test_a_file_with_another_name_keeps_its_mode(
     assert service.state(sent).status == "done"
     expected = (["wal"], 0) if sharing == "mounted directory" else (["delete"], 1)
     assert (run(file, "PRAGMA journal_mode"), caplog.text.count("file's directory")) == expected
+    assert ("remove the other links" in caplog.text) == (sharing == "hard link")
 
 
 def test_without_wal_the_relay_keeps_no_reader_out_while_it_waits(file):

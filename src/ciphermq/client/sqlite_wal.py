@@ -25,9 +25,11 @@ def use_wal(path: Path, connection: sqlite3.Connection) -> None:
     """Set WAL mode, or warn and leave the mode alone if the file may have another name."""
     status = path.stat()
     if status.st_nlink > 1:
-        _warn_once(path, "has several hard links", is_in_wal=is_in_wal(connection))
+        remedy = "remove the other links: share the file's directory, and make backups as copies"
+        _warn_once(path, "has several hard links", remedy, is_in_wal=is_in_wal(connection))
     elif _is_mount_point(path.absolute(), status.st_dev, status.st_ino):
-        _warn_once(path, "is itself a mount point", is_in_wal=is_in_wal(connection))
+        remedy = "mount the file's directory, not the file itself"
+        _warn_once(path, "is itself a mount point", remedy, is_in_wal=is_in_wal(connection))
     else:
         connection.execute("PRAGMA journal_mode = WAL")
 
@@ -54,13 +56,9 @@ def _is_mount_point(path: Path, _device: int, _inode: int) -> bool:
 
 
 @cache
-def _warn_once(path: Path, problem: str, *, is_in_wal: bool) -> None:
+def _warn_once(path: Path, problem: str, remedy: str, *, is_in_wal: bool) -> None:
     if is_in_wal:
         result = "It is in WAL mode, so processes that reach it by different names lose commits"
     else:
         result = "So it is not switched to WAL mode, and readers and writers wait for each other"
-    _log.warning(
-        f"the database's file {problem}. {result}",
-        file=str(path),
-        remedy="mount or share the file's directory, not the file itself",
-    )
+    _log.warning(f"the database's file {problem}. {result}", file=str(path), remedy=remedy)
