@@ -4,6 +4,10 @@ A limit is a public, annotated number at the top level of a module, followed by 
 gives its reason. Every such number in a `limits.py` is a limit. In other modules its name must
 match `LIMIT_NAME`, or its line end with ``# limit``. That leaves out protocol constants such as
 reply codes.
+
+A limit is a duration in seconds if it is a float or a multiple of `DAY`, and a size in bytes if it
+is a multiple of `KIB` or `MIB`. Any other duration or size must be listed in `OTHER_DURATIONS` or
+`OTHER_SIZES`, or the page prints it as a bare number.
 """
 
 from __future__ import annotations
@@ -21,6 +25,42 @@ import ciphermq
 PACKAGE = Path(ciphermq.__file__).parent
 LIMIT_NAME = re.compile(r"(MAX|AMQP|MOVE|PROXY|ZMQ)_\w+|[A-Z]\w*_TIMEOUT")
 UNITS = {"KIB", "MIB", "DAY"}
+
+OTHER_DURATIONS = {
+    "AMQP_KEY_LIFETIME",
+    "AMQP_KEY_RENEWAL",
+    "AMQP_KEY_SPAN",
+    "CLOCK_SKEW",
+    "HEARTBEAT",
+    "KEEPALIVE_IDLE",
+    "KEEPALIVE_INTERVAL",
+    "MOVE_HEARTBEAT",
+    "READ_TIMEOUT",
+    "RENEWAL_OVERDUE",
+    "REPLY_QUEUE_UNUSED",
+    "TRANSIENT_REPLY_WAIT",
+    "UNKNOWN_NAME_WAIT",
+}
+OTHER_SIZES = {
+    "AMQP_HANDSHAKE_FRAME",
+    "MAX_GROUP_FILE",
+    "MAX_HELLO",
+    "MAX_HOP_SIZE",
+    "MAX_PAYLOAD",
+    "MAX_PIN",
+    "MAX_PROXY_NAME",
+    "MAX_QUEUE_BYTES",
+    "MAX_REQUEST",
+    "MAX_SEALED",
+    "MAX_SIGNATURE",
+    "MAX_SIZE",
+    "MAX_TOKEN_KEY_ID",
+    "PROXY_HANDSHAKE_BYTES",
+    "SEND_BATCH",
+}
+
+SECONDS_IN = {"day": 86_400, "hour": 3600, "minute": 60, "second": 1}
+BYTES_IN = {"TiB": 2**40, "GiB": 2**30, "MiB": 2**20, "KiB": 2**10, "bytes": 1}
 
 SECTIONS = {
     "ciphermq.service": "Service",
@@ -52,7 +92,34 @@ class Limit(NamedTuple):
     module: str
     name: str
     value: float
+    value_with_unit: str
     reason: str
+
+
+def format_duration(seconds: float) -> str:
+    """Return a duration in the largest unit that divides it, such as "90 seconds" or "1 hour"."""
+    for unit, length in SECONDS_IN.items():
+        count, rest = divmod(seconds, length)
+        if count and not rest:
+            return f"{count:,.0f} {unit}{'' if count == 1 else 's'}"
+    return f"{seconds * 1000:,g} ms"
+
+
+def format_size(size: float) -> str:
+    """Return a size in the largest unit that divides it, so that no limit is rounded."""
+    unit = next(unit for unit, length in BYTES_IN.items() if size % length == 0)
+    return f"{size // BYTES_IN[unit]:,.0f} {unit}"
+
+
+def _with_unit(name: str, value: float, definition: ast.AnnAssign) -> str:
+    words = set(re.findall(r"\w+", ast.unparse(definition)))
+    if name.endswith("_DAYS"):
+        return format_duration(value * SECONDS_IN["day"])
+    if words & {"KIB", "MIB"} or name in OTHER_SIZES:
+        return format_size(value)
+    if isinstance(value, float) or "DAY" in words or name in OTHER_DURATIONS:
+        return format_duration(value)
+    return f"{value:,}"
 
 
 def _limits_in(path: Path) -> Iterator[Limit]:
@@ -79,7 +146,8 @@ def _limits_in(path: Path) -> Iterator[Limit]:
             heading = headings.pop(0)[1]
             section = heading[:1].upper() + heading[1:]
         reason = ast.literal_eval(following.value) if isinstance(following, ast.Expr) else ""
-        yield Limit(section, module, name, value, " ".join(reason.split()))
+        value_with_unit = _with_unit(name, value, node)
+        yield Limit(section, module, name, value, value_with_unit, " ".join(reason.split()))
 
 
 def collect() -> list[Limit]:
@@ -98,9 +166,8 @@ def limits_page(notice: str = "") -> str:
     page = [
         f"# Fixed limits\n\n{notice}These limits are constants in the code.",
         "[The broker's settings](settings.md) lists those that you can change.",
-        "Sizes are bytes, times are seconds.",
     ]
     for title, rows in sorted(sections.items(), key=lambda each: each[0] != "Service"):
         page += ["", f"## {title}", "", "| limit | value | why |", "| --- | --- | --- |"]
-        page += [f"| `{row.name}` | {row.value:,} | {row.reason} |" for row in rows]
+        page += [f"| `{row.name}` | {row.value_with_unit} | {row.reason} |" for row in rows]
     return "\n".join(page) + "\n"

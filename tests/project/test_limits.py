@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from docs.limit_reference import PACKAGE, Limit, collect, limits_page
+from docs.limit_reference import OTHER_DURATIONS, OTHER_SIZES, PACKAGE, Limit, collect, limits_page
 
 pytestmark = pytest.mark.extended
 
@@ -26,7 +26,34 @@ def test_limits_are_found_in_shared_modules_and_above_their_users(found: list[Li
         ("TLS over ZeroMQ", "ciphermq.zmq.protocol.packet", "MAX_HOPS"),
     }
     assert "FRAME_ERROR" not in {limit.name for limit in found}  # a reply code
-    assert "\n| `AMQP_FRAME` | 131,072 | " in limits_page()
+    assert "\n| `AMQP_FRAME` | 128 KiB | " in limits_page()
+
+
+@pytest.mark.parametrize(
+    ("name", "printed"),
+    [
+        ("SERVICE_HISTORY", "30 days"),
+        ("AUDIT_DAYS", "400 days"),
+        ("GAP_TIMEOUT", "1 hour"),
+        ("CLOCK_SKEW", "5 minutes"),
+        ("SERVICE_CONNECTION_WAIT", "150 seconds"),
+        ("ACK_LINGER", "20 ms"),
+        ("ZMQ_SLOW_YIELD", "0.5 ms"),
+        ("MAX_PAYLOAD", "1 TiB"),
+        ("SERVICE_MAX_SIZE", "1 MiB"),
+        ("MAX_PLAINTEXT", "1,041 KiB"),
+        ("MAX_SIGNATURE", "160 bytes"),
+        ("MAX_BATCH_MESSAGES", "1,024"),
+    ],
+)
+def test_a_limit_is_printed_exactly_in_its_largest_unit(
+    found: list[Limit], name: str, printed: str
+) -> None:
+    assert {limit.value_with_unit for limit in found if limit.name == name} == {printed}
+
+
+def test_each_listed_duration_and_size_is_a_limit(found: list[Limit]) -> None:
+    assert (OTHER_DURATIONS | OTHER_SIZES) - {limit.name for limit in found} == set()
 
 
 def test_a_limit_in_a_shared_module_is_positive_used_and_has_a_reason(found: list[Limit]) -> None:
