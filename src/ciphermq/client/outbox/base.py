@@ -1,4 +1,4 @@
-"""What an application can do with any Outbox: look at messages, retry them and cancel them."""
+"""The methods that all Outboxes share: inspect messages, retry them and cancel them."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.protocol import ids
 
 STATE_POLL: Final = 0.5  # limit
-"""The longest time between two looks of `Outbox.wait`. It looks more often at first."""
+"""The longest time between two polls of `Outbox.wait`. The first polls are closer together."""
 
 _PENDING: Final = ("waiting", "sent")
 RETRIED_TOGETHER: Final = 100
-"""Rows in one transaction of `retry`, which the relay has to wait for."""
+"""How many rows `retry` restores in one transaction. The relay waits for each transaction."""
 
 _log = get_logger("client")
 
@@ -40,7 +40,8 @@ class OutboxBase:
         self._store = store
 
     def for_relay(self, *, standby: bool) -> tuple[RelayDatabase, Receipts | None, bool]:
-        """Internal: a relay's connection, the settings of receipts, and whether rows are encrypted.
+        """Internal: return a relay's connection, the receipt settings, and whether rows are
+        encrypted.
 
         Only programs of earlier releases call this.
         """
@@ -51,7 +52,7 @@ class OutboxBase:
     def _checked_source(
         source: object, position: object, message_ids: object
     ) -> tuple[str | None, int]:
-        """Checks the arguments that `add_many` uses only after it has written its rows."""
+        """Check early the arguments that `add_many` uses only after it has written its rows."""
         if message_ids is not None and not isinstance(message_ids, MutableSequence):
             raise arguments.wrong("message_ids", "a list", message_ids)
         if source is None:
@@ -60,7 +61,7 @@ class OutboxBase:
 
     @staticmethod
     def _counted(added: AddedRows, message_ids: list[str] | None) -> int:
-        """The result of `add_many`."""
+        """Return the number of added messages, and append their ids to `message_ids` if given."""
         if message_ids is not None:
             for base_id, count in added:
                 message_ids += (ids.message_id(base_id, index) for index in range(count))
@@ -125,7 +126,7 @@ class OutboxBase:
         return self._store.read(outcomes.failed(self._store.now_ms()))
 
     def retry(self, *message_ids: str) -> int:
-        """Have failed messages sent again under their ids, behind those that wait now.
+        """Resend failed messages under their original ids, after the messages that are waiting.
 
         An Outbox with an `identity` keeps a failed message's encrypted payload until its time to
         live is over, or until `cancel` or `forget_failed`. A forged or revoked row is never sent.
@@ -150,15 +151,15 @@ class OutboxBase:
         )
 
     def resend(self, *, to: str, since: datetime) -> ResentMessages:
-        """Have the messages sent again that a receiver has lost in a restore of its database.
+        """Resend the messages that a receiver has lost in a restore of its database.
 
-        The messages keep their ids, so the receiver's Inbox drops those that it knows. They go
-        oldest first, behind those that wait now. This needs their payloads, which only a relay with
-        `Receipts(keep_payloads=True)` keeps, for `Receipts.keep`. Messages with a `key` return to
-        their places in that key.
+        The messages keep their ids, so the receiver's Inbox drops any that it already knows. They
+        are sent oldest first, after the messages that are waiting. Resending needs their payloads,
+        which only a relay with `Receipts(keep_payloads=True)` keeps, for the time `Receipts.keep`.
+        Messages with a `key` return to their places in that key's order.
 
-        The messages that lack the receiver's receipt go again too, since a receipt from before the
-        restore may still be on its way. So call this after the restore.
+        Messages that still lack the receiver's receipt are resent too, because a receipt from
+        before the restore may still be on its way. So call this method after the restore.
 
         Args:
             to: The client or group that has lost them.
@@ -187,7 +188,7 @@ class OutboxBase:
         return lost_messages.resend(to, since_ms, now, self._store.read, self._store.bulk_writer())
 
     def forget_failed(self, until_ms: int) -> None:
-        """Remove entries from `failed`, and delete their payloads. Their keys go on.
+        """Remove entries from `failed`, delete their payloads, and unblock their keys.
 
         Args:
             until_ms: The `at_ms` of the last one to remove. All that failed until then go.
@@ -259,14 +260,14 @@ class OutboxBase:
         return found
 
     def cancel(self, *message_ids: str) -> int:
-        """Give messages up: waiting, failed, or rejected and kept. They are then in `failed`.
+        """Cancel messages that are waiting, have failed, or were rejected and are kept.
 
-        They can't be retried.
+        The messages are then listed in `failed`, and can't be retried.
 
-        This recalls nothing: an attempt that was made or has begun may still be delivered. The
-        relay sends a delayed message at once, and the broker delivers it when it is due. For a
-        message that was sent, this logs a warning, and its `FailedMessages.detail` says so. A
-        cancelled message's `key` goes on.
+        Cancelling recalls nothing: a message that was sent, or is being sent, may still be
+        delivered. That includes a delayed message, which the relay sends at once and the broker
+        delivers when it is due. If a message was already sent, this method logs a warning, and the
+        message's `FailedMessages.detail` says so. A cancelled message no longer blocks its `key`.
 
         Args:
             *message_ids: What `add` has returned.
@@ -293,7 +294,7 @@ class OutboxBase:
 
 
 def store_of(outbox: OutboxBase) -> OutboxStore[Any]:
-    """The store behind an application's Outbox, for the rest of this package."""
+    """Return the store behind an application's Outbox, for use by the rest of this package."""
     return outbox._store  # noqa: SLF001
 
 
@@ -303,7 +304,7 @@ def _number(statement: str, *values: str) -> Operation[int]:
 
 
 def _pauses(limit: float | None) -> Iterator[float]:
-    """Growing pauses, until `limit` seconds after the first."""
+    """Yield growing pauses, until `limit` seconds have passed since the first pause began."""
     pause, begun = 0.01, clock.source.monotonic()
     while limit is None or (left := begun + limit - clock.source.monotonic()) > 0:
         yield pause if limit is None else min(pause, left)

@@ -1,7 +1,8 @@
-"""The bound on an Outbox's messages without a receipt.
+"""Limits how many of an Outbox's messages may lack a receipt.
 
-Counting reads all rows of a route, and a counter in a table would make transactions wait for each
-other. So a process uses each count for a while, and for longer the more rows it has read.
+Counting the messages reads all rows of a route, and a counter in a table would make transactions
+wait for each other. So a process caches each count for a while. The more rows a count has read, the
+longer the process uses it.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ IF_SENT: Final = "Is a receiver running, with an Inbox and the right to publish 
 
 _COUNT_AFTER_MS: Final = 5000
 _COUNT_PARTS: Final = 16
-"""A process counts again when it has used this part of the capacity that it last saw."""
+"""A process counts again once it has used 1/16 of the free capacity that its last count found."""
 _ROWS_PER_MESSAGE: Final = 1000
-"""Near the bound, a count of this many rows still allows one message."""
+"""Even near the limit, a count allows one more message for each 1000 rows that it has read."""
 _ROWS_PER_MS: Final = 200
-"""A count of this many rows makes a refusal last a millisecond longer."""
+"""A cached refusal lasts one millisecond for each 200 rows that its count has read."""
 _MOST_ROUTES: Final = 10_000
 
 _OWED: Final = (
@@ -43,22 +44,29 @@ class _RouteCount:
     """How many messages may be added before the next count."""
     refusal: str = ""
     refusal_if_pending: str = ""
-    """The refusal for a key that has pending messages."""
+    """The text of a refusal that applies only to keys with pending messages."""
 
 
 class OutboxCapacity:
-    """One process's latest count of each route. Threads that race only count more often."""
+    """One process's latest message count for each route. A race between threads only causes an
+    extra count.
+    """
 
     def __init__(self) -> None:
         self._counts: dict[object, _RouteCount] = {}
-        """By the route's names: SQLite reuses its number after a rollback or a restore."""
+        """The counts by the route's names, not by its number: SQLite reuses a number after a
+        rollback or a restore.
+        """
 
     def check(
         self, number: int, route: Route, most: int, now_ms: int, key: bytes | None = None
     ) -> Operation[None]:
-        """Raise `OutboxFull` if `most` messages of this route lack a receipt. Those with a key have
-        a count of their own, so that a stuck key refuses no message without one. Up to twice
-        `most`, a stuck key refuses no key whose messages have all ended either."""
+        """Raise `OutboxFull` if `most` messages of this route lack a receipt.
+
+        Messages with a key are counted separately, so that a stuck key doesn't block messages
+        without a key. Until twice `most` is reached, a key without pending messages is still
+        accepted, so that a stuck key doesn't block other keys either.
+        """
         keyed = key is not None
         known = self._counts.get(names := _names(route, keyed))
         if (
@@ -78,7 +86,7 @@ class OutboxCapacity:
                 raise OutboxFull(known.refusal_if_pending)
 
     def use(self, route: Route, messages: int, *, keyed: bool = False) -> None:
-        """Messages were added to this route."""
+        """Subtract newly added messages from the route's cached allowance."""
         if (known := self._counts.get(_names(route, keyed))) is not None:
             known.allowed -= messages
 
@@ -99,7 +107,8 @@ def _refusing(refusal: str, rows: int, now_ms: int) -> _RouteCount:
 def _count_keyed(number: int, route: Route, most: int, now_ms: int) -> Operation[_RouteCount]:
     rows = count = yield from key_order.count(number)
     least_id = b""
-    # A recovery may go on between these statements, so the mark is read after each count.
+    # Recovered messages don't count towards the limit. A `retry` or `resend` may recover more of
+    # them between these statements, so read the recovery mark again after each count.
     while count >= most and least_id != (least_id := (yield from recovered.counted_from(number))):
         count = yield from key_order.count(number, least_id)
     if count < most:

@@ -1,5 +1,6 @@
-"""The data keys of an encrypted Outbox: the one that a process adds with, and those that a relay
-has opened. `ciphermq.crypto.sealing.rows` has the format."""
+"""The data keys of an encrypted Outbox: the key that encrypts a process's new rows, and the keys
+that a relay has opened. `ciphermq.crypto.sealing.rows` defines the format.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +33,9 @@ from ciphermq.errors import (
 from ciphermq.protocol.envelope import read_header
 
 DATA_KEY_LIFETIME: Final = 3600.0  # limit
-"""How long a process encrypts an Outbox's rows under one data key. A new one costs a signature."""
+"""How long a process encrypts an Outbox's rows under one data key. Making a new key costs a
+signature.
+"""
 
 IDENTITY_RECHECK: Final = 60.0  # limit
 """How often a process that adds to an encrypted Outbox looks for a renewed certificate and a new
@@ -44,14 +47,16 @@ _log = get_logger("client")
 
 
 class AddingKey:
-    """The data key that new rows are encrypted under. Threads that race make a key each, which
-    does no harm."""
+    """The data key that encrypts new rows. Racing threads may each make a key, which is
+    harmless."""
 
     def __init__(
         self, identity: Identity | Callable[[], Identity], check: Callable[[Identity], object]
     ) -> None:
-        """A function that opens the identity is called when the first key is needed. `check`
-        raises unless the identity may sign."""
+        """Take an identity, or a function that opens it when the first key is needed.
+
+        `check` must raise an error if the identity may not sign.
+        """
         self._check = check
         self._identity = identity
         self._key: RowKey | None = None
@@ -60,24 +65,28 @@ class AddingKey:
 
     @property
     def identity(self) -> Identity:
-        """The identity. Opening it takes half a second with a passphrase."""
+        """The identity, opened at first use. With a passphrase, opening takes half a second."""
         if not isinstance(self._identity, Identity):
             self._identity = self._identity()
         return self._identity
 
     def ready(self) -> RowKey | None:
-        """The key, if that needs neither a file's content nor a token."""
+        """Return the cached key, or None if `get` must first read files or use a hardware token."""
         key, identity = self._key, self._identity
         if key is None or not isinstance(identity, Identity):
             return None
-        # A web server outlives a deleted ./ciphermq, and no relay sends rows under its old keys.
+        # A running web server can outlive its deleted ./ciphermq directory, and no relay would send
+        # rows under the old keys. So notice at once when the certificate file changes.
         if _certificate_written_ns(identity) != self._checked_file:
             return None
         checked = 0 <= now_ms() - self._checked_ms < IDENTITY_RECHECK * 1000
         return key if checked and key.is_of(identity.signer, identity.current_key) else None
 
     def get(self) -> RowKey:
-        """The key. Raises `CertificateError` if a relay would refuse what this identity signs."""
+        """Return the data key, and make a new one if necessary.
+
+        Raises `CertificateError` if a relay would refuse what this identity signs.
+        """
         if (key := self.ready()) is not None:
             return key
         identity, key = self.identity, self._key
@@ -115,20 +124,22 @@ def _certificate_written_ns(identity: Identity) -> int | None:
 
 
 def hold_sealing_keys(identity: Identity, place: Callable[[], str]) -> Operation[None]:
-    """Keep the identity's schedule from deleting a key that the Outbox's rows need."""
+    """Prevent key rotation from deleting a sealing key that the Outbox's rows still need."""
     keys = identity.keys
     if not isinstance(keys, ScheduledKeys):
         return
     needed = "SELECT DISTINCT data_key FROM ciphermq_outbox_waiting"
     if (yield from failed_payloads.has_table()):
-        # A row that doesn't verify is never encrypted anew, and must not prolong the retention.
+        # A failed row that doesn't verify is never re-encrypted, so it would hold its old key
+        # forever. Only the rows that may be sent again count.
         needed += (
             " UNION SELECT data_key FROM ciphermq_outbox_retained WHERE id IN (SELECT id"  # noqa: S608
             f" FROM ciphermq_outbox_failed f WHERE {failed_payloads.MAY_BE_SENT})"
         )
     rows = yield Sql(f"SELECT sealed FROM ciphermq_outbox_key WHERE id IN ({needed})")  # noqa: S608
     kept = (yield Sql(kept_payloads.USED_KEYS)) if (yield from kept_payloads.has_table()) else []
-    # Kept rows have a file of their own, since a process of 2.0.0b3 writes the other without them.
+    # A process of 2.0.0b3 rewrites the main hold file without regard to kept rows. So kept rows
+    # have a hold file of their own.
     kept_place = f"{place()} (kept payloads)"
     try:
         outbox_holds.write_hold(keys, place(), _first_day(keys, (row[0] for row in rows)))
@@ -141,12 +152,12 @@ def hold_sealing_keys(identity: Identity, place: Callable[[], str]) -> Operation
 
 
 def _first_day(keys: ScheduledKeys, data_keys: Iterable[bytes]) -> int:
-    """The first day whose sealing key these sealed data keys need."""
+    """Return the earliest day whose sealing key is needed to open these sealed data keys."""
     used = set()
     for sealed in data_keys:
         with suppress(BatchError):
             used.add(read_header(sealed).receivers[0].key_id)
-    # An open transaction may have rows under yesterday's key.
+    # An uncommitted transaction may have rows that depend on yesterday's key, so hold that too.
     day = keys.schedule.period_of(now_ms() // DAY_MS - 1)
     first = keys.first_day_of(used)
     return day if first is None else min(day, first)
@@ -160,38 +171,40 @@ class OpenedKeys:
         self._keys: dict[bytes, RowKey] = {}
         self._crls: tuple[RevocationList, ...] = ()
         self.own = AddingKey(identity, lambda own: own.check(now_ms()))
-        """The key under which the relay encrypts rows again."""
+        """The data key under which the relay re-encrypts rows."""
 
     def known(self, key_id: bytes) -> RowKey | None:
-        """The key, if it was verified with the present CRLs."""
+        """Return the cached key, or None if it has not been verified against the current CRLs."""
         crls = self._identity.verifier.revocation_lists
         if crls is not self._crls or len(self._keys) > _MOST_OPENED:
             self._keys, self._crls = {}, crls
         return self._keys.get(key_id)
 
     def is_outdated(self, key: RowKey) -> bool:
-        """Whether it depends on a former certificate or sealing key."""
+        """Return whether `key` depends on a former certificate or sealing key of the identity."""
         return not key.is_of(self._identity.signer, self._identity.current_key)
 
     def open(self, key_id: bytes, sealed: bytes) -> RowKey:
-        """Verify and open a key.
+        """Verify and open a sealed data key.
 
-        Raises `RowForged` or `SenderRevoked` if no machine will ever accept it. Any other error may
-        be this machine's fault, and must not cost the rows.
+        Raises `RowForged` or `SenderRevoked` if no machine will ever accept the key. Any other
+        error may be this machine's fault, so the caller must not fail the key's rows.
         """
         identity = self._identity
         try:
             try:
                 key = self._open(sealed)
             except KeyMissing:
-                # Another process may have made a new key, or its clock may have been ahead.
+                # The process that added the row may have made a newer sealing key, or its clock may
+                # have been ahead. Look for that key, and try again.
                 header = read_header(sealed)
                 identity.keys.look_ahead(header.receivers[0].key_id, header.created_ms)
                 key = self._open(sealed)
         except SenderRevoked:
             raise
         except BatchError as error:
-            # The classes themselves: an unknown version or suite may be that of a newer release.
+            # Only these exact classes prove tampering. A subclass for an unknown version or suite
+            # may just mean that a newer release has written the key.
             if type(error) in (MalformedBatch, BadSignature, SenderMismatch):
                 raise RowForged(f"the row's key was changed in the database: {error}") from None
             raise IdentityError(

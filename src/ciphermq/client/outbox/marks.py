@@ -1,7 +1,7 @@
-"""Single numbers that an Outbox stores about itself.
+"""Named numbers, called marks, that an Outbox stores about itself.
 
-They are rows of `ciphermq_outbox_source`, which maps names to numbers. A table of their own would
-need a migration, and every relay needs them.
+Marks are rows of `ciphermq_outbox_source`, which maps names to numbers. Every relay needs them, and
+a table of their own would require a migration.
 """
 
 from __future__ import annotations
@@ -11,47 +11,52 @@ from typing import Final
 from ciphermq.client.database.operations import Operation, Sql
 
 SERVER: Final = "ciphermq: server"
-"""The PostgreSQL server and table on which the last relay has run."""
+"""Identifies the PostgreSQL server and table on which the last relay ran."""
 
 RESTORED: Final = "ciphermq: restored at"
-"""When a relay last found that the database may have gone back in time."""
+"""When a relay last found that the database may have been restored to an earlier state."""
 
 RESENT: Final = "ciphermq: resent to "
-"""With a receiver's name: its receipts that reach less far are for batches from before the last
-`resend`."""
+"""Followed by a receiver's name. A receipt from that receiver whose `reached_ms` is below the
+stored time is for batches from before the last `resend`.
+"""
 
 RESENT_AT: Final = RESENT + "{} at"
-"""With a receiver's name: when the last `resend` ran."""
+"""When `resend` last ran for the receiver whose name is filled in."""
 
 RESENDING_SINCE: Final = "ciphermq: staged for "
-"""With a receiver's name: the `since` of a `resend` that has not yet put back all of the lost
-messages. With a later time, the next `resend` would leave the others out."""
+"""Followed by a receiver's name. Stores the `since` of a `resend` that has not yet put back all
+lost messages, so that a further `resend` with a later time doesn't leave them out.
+"""
 
 RECOVERED: Final = "ciphermq: recovered in route {}"
-"""With a route's number: when its newest message was added that `retry` or `resend` has brought
-back. See `recovered`."""
+"""For the route whose number is filled in: the creation time of the newest message that `retry` or
+`resend` has brought back. See `recovered`.
+"""
 
 PRUNED: Final = "ciphermq: pruned until"
-"""Receipts from before this time are deleted."""
+"""The time before which receipts have been pruned."""
 
 LAST_PLACE: Final = "ciphermq: last place"
-"""The highest place that a relay has given: see `key_order`."""
+"""The highest position in key order that a relay has assigned. See `key_order`."""
 
 SERVICE: Final = "ciphermq: service"
-"""A `Service` uses this Outbox: see `rejected_messages`."""
+"""Present if a `Service` uses this Outbox. See `rejected_messages`."""
 
 STALLED_SINCE: Final = "ciphermq: stalled since"
-"""Since when the relay has had no confirm: see `stalls`."""
+"""The time since which the relay has been waiting for a confirm. See `stalls`."""
 
 STALLED_UNTIL: Final = "ciphermq: stalled until"
 """When `STALLED_SINCE` expires."""
 
 READER: Final = "ciphermq: reader "
-"""With a reader's name and certificate, which no number could hold: see `reader_certificates`."""
+"""Followed by a reader's name and certificate, which don't fit into the stored number. See
+`reader_certificates`.
+"""
 
 
 def read(name: str) -> Operation[int | None]:
-    """The number with this name."""
+    """Return the number that is stored under this name, or None if there is none."""
     rows = yield Sql("SELECT position FROM ciphermq_outbox_source WHERE source = $1::text", name)
     return rows[0][0] if rows else None
 

@@ -1,4 +1,4 @@
-"""The arguments of adding to an Outbox, and their checks, which need no database."""
+"""The arguments for adding messages to an Outbox, and the checks that need no database."""
 
 from __future__ import annotations
 
@@ -20,24 +20,26 @@ from ciphermq.protocol.body import Body, encoded_size
 from ciphermq.protocol.message import OutgoingMessage
 
 LARGEST_ROW: Final = limits.COMMON_PLAINTEXT
-"""Any broker takes it: a message that is refused later would hold up those behind it."""
+"""The largest plaintext of a row. Every broker accepts this size. A larger message could be refused
+later, and would then hold up the messages behind it.
+"""
 
 
 class Addition(NamedTuple):
-    """`SendOptions` after their checks."""
+    """The validated form of `SendOptions`."""
 
     routes: list[Route]
     expires_ms: int
     due_ms: int
     receipts: Receipts | None
-    """None: the messages ask for no receipts, and the broker's confirmation settles them."""
+    """The receipt settings, or None if the broker's confirm is enough to settle the messages."""
     order_key: bytes | None = None
     holds_key: bool = False
-    """Whether a rejection keeps the key waiting."""
+    """Whether a rejection of the message blocks the later messages of its key."""
 
 
 class SendOptions(NamedTuple):
-    """Where messages go, and when, as the application has given it. See `Service.send`."""
+    """Where and when to send messages, as given by the application. See `Service.send`."""
 
     to: str | Iterable[str]
     queue: str | None = None
@@ -48,12 +50,12 @@ class SendOptions(NamedTuple):
     at: datetime | None = None
     key: OrderKey | None = None
     receipts: bool = True
-    """False: even an Outbox with receipts asks for none."""
+    """If False, the messages ask for no receipts, even in an Outbox that uses receipts."""
     topic: str | None = None
     on_reject: OnReject = "continue"
 
     def checked(self, policy: Receipts | None, now_ms: int) -> Addition:
-        """Check the options for an Outbox whose settings of receipts are `policy`."""
+        """Validate the options for an Outbox whose receipt settings are `policy`."""
         asked = policy if self.receipts else None
         routes = self._routes(receipts=bool(asked))
         key = None
@@ -73,13 +75,13 @@ class SendOptions(NamedTuple):
         return Addition(routes, expires_ms, due, asked, key, holds_key)
 
     def _routes(self, *, receipts: bool) -> list[Route]:
-        """The route of each row."""
+        """Return the routes for which a row must be stored."""
         if self.topic is not None:
             return self._topic_routes(receipts=receipts)
         route = Route.of(
             self.to, queue=self.queue, exchange=self.exchange, routing_key=self.routing_key
         )
-        # Each inbox gets a row of its own, so that one receiver's absence concerns no other.
+        # With receipts, each inbox gets its own row, so that an absent receiver affects no other.
         apart = receipts and not (route.exchange or route.routing_key)
         return [Route(name) for name in route.to] if apart else [route]
 
@@ -108,6 +110,6 @@ class SendOptions(NamedTuple):
 
 
 def single_body(message: OutgoingMessage) -> Body:
-    """The plaintext of a row with one message. Raises `BatchTooLarge`."""
+    """Return the plaintext of a row with one message, or raise `BatchTooLarge`."""
     encoded_size(message, LARGEST_ROW)
     return Body.of([message])

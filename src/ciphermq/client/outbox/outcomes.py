@@ -1,7 +1,8 @@
-"""What becomes of an Outbox's messages: receipts, failures, cancellations, and their states.
+"""Records what becomes of an Outbox's messages: receipts, failures and cancellations.
 
-These are operations for both databases. A row of `ciphermq_outbox_waiting` that asks for receipts
-stays until each of its messages has a row in `ciphermq_outbox_outcome` or `ciphermq_outbox_failed`.
+The operations work in both SQLite and PostgreSQL. A row of `ciphermq_outbox_waiting` that asks for
+receipts stays until each of its messages has a row in `ciphermq_outbox_outcome` or
+`ciphermq_outbox_failed`.
 """
 
 from __future__ import annotations
@@ -50,7 +51,9 @@ _HELD: Final = "it is held until a relay finds that the earlier messages of its 
 _CANCELLED: Final = "the application cancelled it"
 _CANCELLED_LATE: Final = f"{_CANCELLED} after it was sent, so the broker may still deliver it"
 LOCK: Final = "UPDATE ciphermq_outbox_relay SET token = token"
-"""Each transaction of a relay changes this row too, so the two don't overlap."""
+"""Takes the relay's lock. Each of a relay's transactions updates the same row, so a transaction
+that runs this statement can't overlap with one of the relay's.
+"""
 
 
 class FailedMessages(msgspec.Struct, frozen=True):
@@ -106,12 +109,13 @@ class MessageState(msgspec.Struct, frozen=True):
     detail: str = ""
 
     def __repr__(self) -> str:
-        shown = (name for name in self.__struct_fields__ if name != "receipts")  # kilobytes each
+        # A receipt takes kilobytes.
+        shown = (name for name in self.__struct_fields__ if name != "receipts")
         return f"MessageState({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
 
 
 def no_message_for(to: str, receivers: Iterable[str]) -> UsageError:
-    """The error for a name that is not among an Outbox's `receivers`."""
+    """Return the error for a name `to` that is not among an Outbox's `receivers`."""
     known = ", ".join(sorted(set(receivers) - {""})) or "none"
     return UsageError(
         f"the outbox has had no message for {to!r}. Its receivers: {known}. Check the name, and "
@@ -120,12 +124,13 @@ def no_message_for(to: str, receivers: Iterable[str]) -> UsageError:
 
 
 def numbers(values: Iterable[int]) -> str:
-    """Numbers as a list in a statement. SQLite has no arrays."""
+    """Format numbers as a comma-separated list for an SQL statement, because SQLite has no
+    arrays."""
     return ", ".join(str(int(each)) for each in values)
 
 
 def _explicit(bits: Bitmap) -> bytes:
-    """A bitmap that can be read without the number of its row's messages."""
+    """Encode a bitmap so that it can be decoded without knowing the row's message count."""
     return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
 
@@ -134,13 +139,17 @@ def _bits(data: bytes) -> Bitmap:
 
 
 def routes_where(condition: str, *, or_none: str = "", oldest: str = "") -> Operation[list[Any]]:
-    """The routes that have such a row, the one with the oldest row first. It steps from route to
-    route in an index, so a backlog costs nothing. If the condition `or_none` holds, the list also
-    has None, which saves a poll a second statement. `oldest` is another condition for the oldest
-    row. It and `condition` must each be the predicate of an index."""
+    """Return the routes with a waiting row that meets `condition`, ordered by their oldest rows.
+
+    The query jumps from route to route in an index, so a backlog costs nothing. If the SQL
+    condition `or_none` holds, the list also contains None, which saves a poll a second statement.
+    If `oldest` is given, it replaces `condition` in the search for each route's oldest row. Both
+    `condition` and `oldest` must be the predicate of an index.
+    """
     by_age = f"FROM ciphermq_outbox_waiting w WHERE {oldest or condition}"
     such = f"FROM ciphermq_outbox_waiting w WHERE {condition}"
-    # With `w.route = found.route`, PostgreSQL may search the primary key through other backlogs.
+    # The ordering uses `>=`, because with `w.route = found.route` PostgreSQL may scan the primary
+    # key through other routes' backlogs.
     rows = yield Sql(
         f"WITH RECURSIVE found (route) AS (SELECT (SELECT route {such} ORDER BY route LIMIT 1)"
         f" UNION ALL SELECT (SELECT w.route {such} AND w.route > found.route"
@@ -152,7 +161,8 @@ def routes_where(condition: str, *, or_none: str = "", oldest: str = "") -> Oper
 
 
 class _Remainders:
-    """Collects which messages are left of waiting rows and failed entries, for one statement."""
+    """Collects which messages remain in waiting rows and failed entries, to write them all at
+    once."""
 
     def __init__(self) -> None:
         self._finished: list[int] = []
@@ -161,23 +171,23 @@ class _Remainders:
         self._failed: list[tuple[int, bytes, int]] = []
 
     def of_waiting(self, seq: int, count: int, bits: Bitmap, size: int) -> None:
-        """Only these messages of a row are still unsettled. Its stored bitmap has `size` bytes."""
+        """Note that only `bits` remain unsettled in a row whose stored bitmap has `size` bytes."""
         if bits:
-            # The length stays, so that SQLite need not write the row's body again.
+            # Keep the bitmap's length, so that SQLite need not rewrite the row's body.
             settled = max(0, count - bits.bit_count())
             self._waiting.append((seq, bits.to_bytes(size, "little"), settled))
         else:
             self._finished.append(seq)
 
     def of_failed(self, seq: int, base: bytes, bits: Bitmap) -> None:
-        """Only these messages of a failed entry are left."""
+        """Note that only the messages `bits` remain in a failed entry."""
         if bits:
             self._failed.append((seq, _explicit(bits), bits.bit_count()))
         else:
             self._released[seq] = base
 
     def store(self, *other_writes: Sql | None) -> Operation[None]:
-        """Change the rows, and delete those of which nothing is left."""
+        """Update the rows, delete those without remaining messages, and run `other_writes` too."""
         among = "WHERE seq = ANY ($1::bigint[])"
         each = (
             "FROM unnest($1::bigint[], $2::bytea[], $3::bigint[]) AS t (its_seq, rest, number)"
@@ -204,13 +214,17 @@ class _Remainders:
 
 
 def fail_where(condition: str, error: CipherMQError, now_ms: int) -> Operation[int]:
-    """Move such rows to the failed ones, and retain their payloads. Returns how many messages."""
+    """Move the waiting rows that match `condition` to the failed table, and retain their payloads.
+
+    Returns the number of messages that were moved.
+    """
     ((count,),) = yield Sql(
         f"SELECT sum(count - settled)::bigint FROM ciphermq_outbox_waiting WHERE {condition}"
     )
     if count is None:
         return 0
-    detail = str(error).replace("\0", " ")  # it may quote the broker, and PostgreSQL takes no NUL
+    # The error may quote the broker, and PostgreSQL refuses text with a NUL character.
+    detail = str(error).replace("\0", " ")
     yield Sql(
         "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms, id, bits)"
         " SELECT route, sum(count - settled), $1::text,"
@@ -222,14 +236,15 @@ def fail_where(condition: str, error: CipherMQError, now_ms: int) -> Operation[i
         now_ms,
         EXPIRED_AFTER_SENDING if isinstance(error, BatchExpired) else detail,
     )
-    # With any other error, nothing has confirmed this clock, so expiry is left to `sweep`.
+    # Only `BatchExpired` shows that the broker agrees with this clock. After any other error,
+    # retain expired payloads too, and leave their deletion to `sweep`.
     yield from failed_payloads.retain(condition, now_ms if isinstance(error, BatchExpired) else 0)
     yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE {condition}")
     return int(count)
 
 
 def failed(now_ms: int) -> Operation[list[FailedMessages]]:
-    """See `Outbox.failed`."""
+    """Return the failed messages, as `Outbox.failed` describes."""
     retryable = yield from failed_payloads.retryable(now_ms)
     rows = yield Sql(
         "SELECT DISTINCT f.seq, receivers, exchange, routing_key, count, code, detail, at_ms,"
@@ -260,7 +275,7 @@ def _receivers(names: str | None, code: str, detail: str) -> tuple[str, ...]:
 
 
 def by_row(message_ids: Iterable[str]) -> dict[bytes, Bitmap]:
-    """These messages, by the ids of their rows."""
+    """Group message ids by row: return a bitmap of the named messages for each row id."""
     asked: defaultdict[bytes, Bitmap] = defaultdict(int)
     for base, index in map(ids.parse_message_id, message_ids):
         asked[base] |= 1 << index
@@ -268,7 +283,7 @@ def by_row(message_ids: Iterable[str]) -> dict[bytes, Bitmap]:
 
 
 def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
-    """See `Outbox.retry`."""
+    """Put failed messages back for sending, as `Outbox.retry` describes. Return their number."""
     yield Sql(LOCK)
     retryable, retried = (yield from failed_payloads.retryable(now_ms)), 0
     restored = []
@@ -299,7 +314,7 @@ def retry_rejected(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operat
 
 
 class CancelledMessages(NamedTuple):
-    """How many messages `cancel` has given up."""
+    """How many messages `cancel` has cancelled."""
 
     messages: int
     already_sent: int
@@ -309,11 +324,14 @@ class CancelledMessages(NamedTuple):
 def cancel(
     asked: Mapping[bytes, Bitmap], now_ms: int, routes: Container[int] | None = None
 ) -> Operation[CancelledMessages]:
-    """See `Outbox.cancel`. `asked` is from `by_row`. With `routes`, other routes' copies stay."""
+    """Cancel messages, as `Outbox.cancel` describes. `asked` is a result of `by_row`.
+
+    With `routes`, only the copies on those routes are cancelled.
+    """
     by_route: Counter[int] = Counter()
     yield Sql(LOCK)
     retryable = yield from failed_payloads.retryable(now_ms)
-    # Also the entries that can't be retried: their alert fires until they are cancelled.
+    # Include entries that can't be retried, because their alert fires until they are cancelled.
     pending = f"(f.code NOT IN ('cancelled', 'batch-expired') OR {retryable})"
     rejections = yield from rejected_messages.find(list(asked))
     rejections = [each for each in rejections if routes is None or each.route in routes]
@@ -340,13 +358,15 @@ def cancel(
 
 
 _WAITING, _FAILED, _HOLD, _REJECTED = range(4)
-"""Where `cancel` finds a message. The first two know whether it was sent, so they come first."""
+"""The places where `cancel` can find a message. Waiting rows and failed entries know whether the
+message was sent, so they are processed first.
+"""
 
 
 def _cancel_copies(
     base: bytes, wanted: Bitmap, rows: Rows, by_route: Counter[int], now_ms: int
 ) -> Operation[tuple[Bitmap, Bitmap]]:
-    """Cancel messages of one id. Returns those that were found, and those that were sent."""
+    """Cancel messages of one row id. Return bitmaps of those found and of those already sent."""
     found = found_sent = 0
     seen: defaultdict[int, Bitmap] = defaultdict(int)
     left = _Remainders()
@@ -393,8 +413,12 @@ _INSERT_RECEIPT: Final = (
 def settle(
     receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int, *, keep: bool = False
 ) -> Operation[int]:
-    """Settle the messages that a receipt names and whose receipt its receiver owes, also those
-    that have failed or were rejected meanwhile. Returns how many. `keep`: keep their payloads."""
+    """Settle the messages that a receipt names, and return their number.
+
+    A message is settled only if the receipt's receiver owes a receipt for it. That includes
+    messages that have failed or were rejected in the meantime. With `keep`, their payloads are
+    kept.
+    """
     said = receipt.said
     where = said.queue, said.receiver
     named = _named(receipt)
@@ -440,8 +464,8 @@ def settle(
                 else:
                     yield from _owe_again(base, bits, where, now_ms)
             continue
-        # Rejected messages can be sent again, so a rejection replaces a cancellation only if
-        # `resend` has brought the message back since.
+        # A rejected message can be sent again, but a cancelled one must not be. So a rejection
+        # replaces a cancellation only if `resend` has brought the message back since.
         rejectable = owed[base, number] if kind == "cancelled" else rejected
         bits = _bits(unsettled) & (rejected & rejectable | done)
         route = routes.get(number)
@@ -486,7 +510,7 @@ def _owed_messages(rows: Rows) -> defaultdict[key_order.Entry, Bitmap]:
 
 
 class _AnsweredRow(NamedTuple):
-    """A waiting row or a failed entry of which a receipt settles messages."""
+    """A waiting row or a failed entry with messages that a receipt settles."""
 
     kind: str
     seq: int
@@ -505,7 +529,10 @@ def _keep(rows: list[_AnsweredRow], redriven: list[bytes], now_ms: int) -> Opera
 def _keep_rejected(
     answered: list[_AnsweredRow], receipt_id: bytes, now_ms: int, *, are_kept: bool
 ) -> Operation[None]:
-    """`are_kept`: the payloads of all these rows are kept already."""
+    """Record the rejections among `answered`, and keep their payloads where that is required.
+
+    `are_kept` is whether the payloads of all these rows have been kept already.
+    """
     rows = [row for row in answered if row.is_rejected]
     if rows and not (are_kept or (yield from rejected_messages.is_of_service())):
         rows = [row for row in rows if row.has_hold]
@@ -520,7 +547,7 @@ def _keep_rejected(
 
 
 def _named(receipt: VerifiedReceipt) -> dict[bytes, list[Bitmap]]:
-    """The rejected and the done messages of a receipt, by the ids of their rows."""
+    """Return a receipt's bitmaps of rejected and of done messages, by row id."""
     named: dict[bytes, list[Bitmap]] = {}
     for each in receipt.said.ranges:
         named.setdefault(each.base_id, [0, 0])[each.done] |= each.bits
@@ -528,10 +555,11 @@ def _named(receipt: VerifiedReceipt) -> dict[bytes, list[Bitmap]]:
 
 
 def _is_after_restore(receipt: VerifiedReceipt, rows: Rows) -> bool:
-    """Whether a receipt is certainly from after its receiver's last `resend`, if there was one.
+    """Return whether a receipt is certainly newer than the last `resend` to its receiver, if any.
 
-    Any other may tell of an effect that the restore has undone: it was on its way, or a broker
-    replays it. So it settles nothing, and its messages are sent again for a new receipt.
+    An older receipt may have been in transit, or a broker may replay it. It can report an effect
+    that the receiver's restore has undone. So it settles nothing, and its messages are resent to
+    get a new receipt.
     """
     said, found = receipt.said, {row[0]: row[1] for row in rows}
     cut_off_ms = found.get(marks.RESENT + said.receiver)
@@ -542,8 +570,11 @@ def _is_after_restore(receipt: VerifiedReceipt, rows: Rows) -> bool:
 
 
 def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Operation[None]:
-    """Send rejected messages again whose "done" can't be trusted. The redrive has used up their
-    dead letters, so without a kept payload they fail: nothing else would show them."""
+    """Resend rejected messages whose later "done" receipt can't be trusted.
+
+    The redrive has used up their dead letters. So messages without a kept payload are recorded as
+    failed, because nothing else would show that they may be lost.
+    """
     queue, receiver = where
     found = yield Sql("SELECT id, receivers, routing_key FROM ciphermq_outbox_route ORDER BY id")
     routes = [
@@ -580,7 +611,7 @@ def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Op
 def _replaceable(
     receipt_ids: list[bytes], where: Destination, routes: Mapping[int, Route]
 ) -> Operation[set[bytes]]:
-    """Those of these stored receipts whose rejections a receipt from `where` may replace."""
+    """Return the ids of the stored receipts whose rejections a receipt from `where` may replace."""
     if not receipt_ids:
         return set()
     rows = yield Sql(
@@ -590,10 +621,11 @@ def _replaceable(
 
 
 def _may_replace(stored: bytes, where: Destination, routes: Mapping[int, Route]) -> bool:
-    """Whether a receipt from `where` is for the same copy of a message as a stored receipt.
+    """Return whether a receipt from `where` is for the same copy of a message as a stored receipt.
 
-    One receiver's "done" must not hide another's rejection. The message's route is no longer known,
-    so another receiver counts only if it shares every route with the one that has rejected.
+    One receiver's "done" must not hide another receiver's rejection. The message's route is no
+    longer known, so a different receiver counts only if it shares every route with the receiver
+    that rejected the message.
     """
     try:
         said = parse_receipt(stored).record
@@ -606,9 +638,9 @@ def _may_replace(stored: bytes, where: Destination, routes: Mapping[int, Route])
 
 
 def state(message_id: str) -> Operation[MessageState]:
-    """See `Outbox.state`."""
+    """Return the state of a message, as `Outbox.state` describes."""
     base, index = ids.parse_message_id(message_id)
-    # One statement: a relay may be moving the message from one table to another.
+    # A relay may be moving the message between tables, so read all of them in one statement.
     rows = yield Sql(
         f"SELECT CASE WHEN receipts >= {key_order.HELD} THEN 'held' ELSE 'owed' END, unsettled,"
         " attempts, receivers, NULL::bytea FROM ciphermq_outbox_waiting w"
@@ -616,7 +648,7 @@ def state(message_id: str) -> Operation[MessageState]:
         " UNION SELECT 'failed', bits, 0, code || ' ' || detail, NULL::bytea"
         " FROM ciphermq_outbox_failed WHERE id = $1::bytea"
         " UNION SELECT 'settled', bits, done, '',"
-        # For a join, PostgreSQL may read all receipts.
+        # Use a subquery, because for a join PostgreSQL may read all receipts.
         " (SELECT data FROM ciphermq_outbox_receipt r WHERE r.id = o.receipt)"
         " FROM ciphermq_outbox_outcome o WHERE o.id = $1::bytea",
         base,
@@ -644,8 +676,10 @@ def state(message_id: str) -> Operation[MessageState]:
 
 
 def prune(before_ms: int) -> Operation[bool]:
-    """Delete some receipts from before that time, and the payloads that were kept with them.
-    Returns whether none is left."""
+    """Delete a limited number of receipts from before `before_ms`, and the payloads kept with them.
+
+    Returns whether all receipts from before that time are now gone.
+    """
     expired = in_range("at_ms", below="$1::bigint")
     rows = yield Sql(
         f"SELECT at_ms FROM ciphermq_outbox_outcome WHERE {expired}"
@@ -654,7 +688,7 @@ def prune(before_ms: int) -> Operation[bool]:
     )
     until_ms = rows[0][0] + 1 if rows else before_ms
     tables = []
-    if (yield from kept_payloads.has_table()):  # also if they are no longer to be kept
+    if (yield from kept_payloads.has_table()):  # even if `keep_payloads` is now off
         tables.append(kept_payloads.TABLE)
         if (yield from rejected_messages.has_tables()):
             tables.append(rejected_messages.TABLE)

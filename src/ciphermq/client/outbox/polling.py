@@ -1,4 +1,4 @@
-"""Decides when a relay looks into its Outbox: often while there is traffic, and seldom otherwise.
+"""Decides when a relay polls its Outbox: often while there is traffic, and seldom otherwise.
 
 A service's commits wake the relay of its own process. On PostgreSQL, every commit wakes a relay
 that sleeps: see `postgres_waking`. Polls find the rest.
@@ -13,32 +13,35 @@ import math
 from typing import Final
 
 OUTBOX_POLL: Final = 0.05  # limit
-"""How often an idle relay looks into its Outbox if commits can't wake it, as in SQLite."""
+"""How often an idle relay polls its Outbox if commits can't wake the relay, as in SQLite."""
 
 OUTBOX_SLEEP: Final = 1.0  # limit
-"""How often an idle relay looks into its Outbox if commits wake it. Those of an older release may
-not do so."""
+"""How often an idle relay polls its Outbox if commits wake the relay. It still polls, because
+commits by an older release may not wake it.
+"""
 
 OUTBOX_BUSY_POLL: Final = 0.005  # limit
-"""How often a relay looks into its Outbox just after a message. It slows down to `OUTBOX_POLL`
-within half a second."""
+"""How often a relay polls its Outbox just after a message. The polls slow down to `OUTBOX_POLL`
+within half a second.
+"""
 
 OUTBOX_CONFIRM_WAIT: Final = 0.5  # limit
-"""How long a relay keeps a confirm for the commit of its batch's receipt. After a crash in that
-time, the batch is sent again, and the broker deduplicates it."""
+"""How long a relay delays saving a confirm, so that it can share a commit with the batch's receipt.
+After a crash in that time, the batch is sent again, and the broker deduplicates it.
+"""
 
 _MOST_LINGER: Final = 0.02
 _TIMER_RESOLUTION: Final = 0.001
 
 
 class PollSchedule:
-    """One relay's recent traffic. `now` is the time on a monotonic clock."""
+    """Times one relay's polls by its recent traffic. Each `now` is a time on a monotonic clock."""
 
     def __init__(self) -> None:
         self._sealed_at = self._linger_until = self._receipt_due = -math.inf
         self._was_busy = False
         self._found_empty_at = -math.inf
-        """When the last query for rows began, or -inf if rows may be waiting since then."""
+        """When the last query for rows began, or -inf if rows may have arrived since then."""
         self.sleep = 0.0
         """The longest time between two queries while commits wake the relay, and otherwise 0."""
 
@@ -49,8 +52,8 @@ class PollSchedule:
     def begin_query(self, now: float) -> bool:
         """Return whether this round must query for rows.
 
-        The query counts as empty from now on, so that a commit during it can't be forgotten. If it
-        finds rows, call `expect_rows`.
+        The query is assumed to be empty before it starts, so that an `expect_rows` during the query
+        is not overwritten. If the query finds rows, the caller must call `expect_rows`.
         """
         if self._until_query(now) > 0:
             return False
@@ -62,45 +65,52 @@ class PollSchedule:
         return left if left > _TIMER_RESOLUTION else 0
 
     def sealed(self, rows: int, now: float, *, caught_up: bool, receipts: bool = False) -> None:
-        """These many rows were sealed. `caught_up`: no more were waiting. `receipts`: all of them
-        ask for one."""
+        """Note that the relay has sealed `rows` rows.
+
+        `caught_up` is whether no more rows were waiting, and `receipts` whether all ask for a
+        receipt.
+        """
         self._was_busy = self.is_busy(now)
         self._sealed_at = now
         self._receipt_due = now + OUTBOX_CONFIRM_WAIT * receipts
         if caught_up:
-            # A round costs as much as several rows, so dense traffic is left to collect.
+            # A round costs as much as several rows, so wait briefly to let more rows accumulate.
             self._linger_until = now + min(rows * OUTBOX_BUSY_POLL, _MOST_LINGER)
 
     def lingers(self, now: float) -> bool:
-        """Whether it is too early to look, even if a confirm has begun a round."""
+        """Return whether it is too early to query for rows, even if a confirm has started a
+        round."""
         return now + _TIMER_RESOLUTION < self._linger_until
 
     def is_busy(self, now: float) -> bool:
-        """Whether another commit is likely soon, which confirms and receipts can share."""
+        """Return whether another commit is likely soon, which confirms and receipts can share."""
         return now - self._sealed_at < OUTBOX_POLL
 
     def is_dense(self, now: float) -> bool:
-        """Whether rows come so often that polls cost less than a sleep for each."""
+        """Return whether rows arrive so often that polling is cheaper than a wake-up for each
+        row."""
         return self._was_busy and self.is_busy(now)
 
     def expects_receipt(self, now: float) -> bool:
-        """Whether a receipt's commit is likely soon, which confirms can share."""
+        """Return whether a receipt is likely to be committed soon, so that confirms can join it."""
         return now < self._receipt_due
 
     def is_idle(self, now: float) -> bool:
-        """Whether the polls have slowed down to `OUTBOX_POLL`, and no confirm is kept."""
+        """Return whether polls have slowed down to `OUTBOX_POLL`, and no confirm is being
+        delayed."""
         return now - self._sealed_at >= max(10 * OUTBOX_POLL, OUTBOX_CONFIRM_WAIT)
 
     def longest_sleep(self, now: float) -> float:
-        """Return the seconds until a sleeping relay must query for older senders' rows."""
+        """Return the seconds until a sleeping relay must query for rows from older releases."""
         return self._until_query(now) or self.sleep
 
     def pause_asleep(self, now: float) -> float:
-        """Seconds until the next round, which only has to save results, since commits notify."""
+        """Return the seconds until a sleeping relay's next round, which only has to save
+        results."""
         return self._sealed_at + OUTBOX_POLL - now if self.is_busy(now) else OUTBOX_POLL
 
     def pause(self, now: float) -> float:
-        """Seconds until the next look."""
+        """Return the seconds until the next poll."""
         if self.lingers(now):
             return self._linger_until - now
         return min(max((now - self._sealed_at) / 10, OUTBOX_BUSY_POLL), OUTBOX_POLL)

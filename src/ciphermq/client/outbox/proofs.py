@@ -86,7 +86,8 @@ def verify_receipt(
         )
     base_id, index = ids.parse_message_id(message_id)
     expected = None if signers is None else _clients(signers)
-    if not isinstance(cast("object", dedicated_issuer), bool):  # "false" would count as true
+    # The text "false" would count as true.
+    if not isinstance(cast("object", dedicated_issuer), bool):
         raise UsageError(f"dedicated_issuer is True or False, not {dedicated_issuer!r}")
     if crl is None and not dedicated_issuer:
         raise UsageError("give the CA's `crl`, or `dedicated_issuer=True` for a CA that has none")
@@ -103,7 +104,8 @@ def verify_receipt(
         raise ReceiptInvalid(f"the receipt's certificate can't be read: {error}") from error
     verified = receipts.verify(receipt, verifier, its_crls[0].this_update_ms if its_crls else 0)
     said = verified.said
-    # Any client that learns a message's id can sign for it, in its own name or in a group's.
+    # Any client that learns a message's id can sign a receipt for it, in its own name or in a
+    # group's name. So the signer must be one that the caller expects.
     if expected is not None and verified.signer not in expected:
         raise ReceiptInvalid(f"the receipt's signer, {verified.signer!r}, is not among `signers`")
     if expected is None and said.receiver != verified.signer:

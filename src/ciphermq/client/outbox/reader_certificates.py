@@ -1,7 +1,8 @@
-"""The certificate behind the key to which a relay has last sealed, for each of several readers.
+"""Remembers the certificate of each reader's key that a relay has last sealed to.
 
-A CRL has serial numbers, and no names. A revoked reader can't register its record again at a broker
-that has lost it, so only this memory shows `revoked_readers` whom the CRL means.
+Only readers that share a route with others are remembered. A CRL lists serial numbers, not names,
+and a revoked reader can't register its key record again at a broker that has lost it. In that case
+only this memory tells `revoked_readers` which reader the CRL means.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ class ReaderCertificate(NamedTuple):
     """The record's version and certificate key, as in `revoked_readers.RevokedKey`."""
 
     def is_revoked(self, crls: Iterable[RevocationList]) -> bool:
-        """Whether a CRL revokes it, other than as superseded: that reader has a newer one."""
+        """Return whether a CRL revokes the certificate. The reason "superseded" doesn't count,
+        because that reader has a newer certificate.
+        """
         entries = (
             x509.load_der_x509_crl(each.der).get_revoked_certificate_by_serial_number(self.serial)
             for crl in crls
@@ -44,7 +47,7 @@ class ReaderCertificate(NamedTuple):
 
 
 def read() -> Operation[dict[str, ReaderCertificate]]:
-    """The stored certificate of each reader."""
+    """Return the stored certificate of each reader."""
     rows = yield Sql(f"SELECT source FROM ciphermq_outbox_source WHERE {_HAS_PREFIX}", marks.READER)
     found = {}
     for (name,) in rows:

@@ -1,11 +1,12 @@
-"""Rejected messages whose payloads an Outbox keeps, since a dead letter can be lost.
+"""Rejected messages whose payloads an Outbox keeps, because a dead letter can be lost.
 
-A service's Outbox keeps all of them. Any other keeps those that hold their keys, or all with
-`keep_payloads`. The payload is a row of `kept_payloads`, and the rejection is a row of
-`ciphermq_outbox_outcome`. Relays of 2.0.0b4 maintain both.
+A service's Outbox keeps all rejected messages. Any other Outbox keeps those that hold their keys,
+or all of them with `keep_payloads`. The payload is a row of `kept_payloads`, and the rejection is a
+row of `ciphermq_outbox_outcome`. Relays of 2.0.0b4 maintain both of those tables.
 
-`ciphermq_outbox_rejected` only finds these rows among a week's others. An entry names a kept row
-and a receipt, and means nothing once that row is deleted or that outcome has no messages left.
+`ciphermq_outbox_rejected` is only an index that finds these rows among a week's other rows. Each
+entry names a kept row and a receipt. The entry means nothing once the kept row is deleted, or the
+receipt's outcome has no messages left.
 """
 
 from __future__ import annotations
@@ -53,9 +54,9 @@ REPLACE_BITS: Final = (
     " WHERE id = its_id AND receipt = its_receipt AND bits = its_bits AND done = 0"
     + and_among("id", "$2::bytea[]")
 )
-"""Leaves only some of its messages to a rejection."""
+"""Replaces the bitmap of a rejection, in order to remove some of its messages."""
 
-# Subqueries, since for a join PostgreSQL may read a week's outcomes.
+# These are for subqueries, because for a join PostgreSQL may read a whole week's outcomes.
 _ITS_OUTCOMES: Final = (
     "FROM ciphermq_outbox_outcome o WHERE o.id = e.id AND o.receipt = e.receipt AND o.done = 0"
     " AND length(o.bits) > 0"
@@ -86,17 +87,19 @@ class Rejection(NamedTuple):
 
     @property
     def bits(self) -> Bitmap:
-        """The messages."""
+        """The bitmap of the rejected messages."""
         return int.from_bytes(self.stored_bits, "little")
 
 
 def has_tables() -> Operation[bool]:
-    """Whether the tables can be written. Nothing caches that, so a migration needs no restart."""
+    """Return whether the tables can be written. This is not cached, so a migration needs no
+    restart.
+    """
     return bool((yield Sql(FIND_WRITABLE_TABLES)))
 
 
 def can_read() -> Operation[bool]:
-    """Whether the tables can be read. Default privileges may give a role only that right."""
+    """Return whether the tables can be read. Default privileges may give a role only that right."""
     return bool((yield Sql(FIND_READABLE_TABLE))) and (yield from kept_payloads.has_table())
 
 
@@ -104,7 +107,7 @@ def can_read() -> Operation[bool]:
 
 
 def mark_as_services() -> Operation[None]:
-    """Have every relay of this Outbox keep rejected messages."""
+    """Mark this Outbox as a service's, so that each of its relays keeps rejected messages."""
     yield Sql(
         "INSERT INTO ciphermq_outbox_source VALUES ($1::text, 1) ON CONFLICT DO NOTHING",
         marks.SERVICE,
@@ -112,12 +115,12 @@ def mark_as_services() -> Operation[None]:
 
 
 def is_of_service() -> Operation[bool]:
-    """Whether this is a service's Outbox. Its relay may be any program."""
+    """Return whether a service uses this Outbox. The relay may run in another program."""
     return (yield from marks.read(marks.SERVICE)) is not None
 
 
 def needs_migration() -> Operation[bool]:
-    """Whether this Outbox should keep its rejected messages, and can't."""
+    """Return whether this Outbox should keep its rejected messages, but can't write the tables."""
     return (yield from is_of_service()) and not (yield from has_tables())
 
 
@@ -132,8 +135,11 @@ def enter(rows: Sequence[Entry], receipt: bytes, now_ms: int) -> Operation[None]
 
 
 def release(bases: Sequence[bytes], *, keep: bool = False) -> Operation[None]:
-    """Delete the entries with these ids that have no messages left, and their payloads unless
-    `keep`. A row of several messages stays, since `resend` may need the others."""
+    """Delete the entries with these ids that have no rejected messages left.
+
+    Their payloads are deleted too, unless `keep` is set. A payload row with several messages always
+    stays, because `resend` may need the other messages.
+    """
     for some in key_order.pages(bases):
         entries = yield Sql(
             "SELECT id, route, receipt,"
@@ -157,7 +163,7 @@ def release(bases: Sequence[bytes], *, keep: bool = False) -> Operation[None]:
 
 
 def holding(now_ms: int) -> Operation[dict[bytes, Bitmap]]:
-    """The rejected messages that hold their keys and can be sent again, by their rows' ids."""
+    """Return the rejected messages that hold their keys and can be resent, by row id."""
     if not ((yield from has_tables()) and (yield from key_order.has_table())):
         return {}
     found = yield from _read(key_holds.has_hold("e"), now_ms=now_ms)
@@ -165,8 +171,11 @@ def holding(now_ms: int) -> Operation[dict[bytes, Bitmap]]:
 
 
 def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Operation[None]:
-    """Give a new time to the rejections from before that time which hold their keys, to their
-    receipts, and to their rows in `tables`. Then no relay deletes them for another `keep`."""
+    """Keep rejections that hold their keys from being pruned.
+
+    Each such rejection from before `before_ms` gets a new time, as do its receipt and its rows in
+    `tables`. No relay then deletes them for another `Receipts.keep`.
+    """
     expired = in_range("at_ms", below="$1::bigint")
     rows = yield Sql(
         f"SELECT id FROM ciphermq_outbox_outcome o WHERE {expired} AND done = 0"
@@ -180,7 +189,7 @@ def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Opera
             Sql(f"UPDATE ciphermq_outbox_outcome {renew} AND done = 0", bases),
             *(Sql(f"UPDATE {it} {renew} AND {key_holds.has_hold('r')}", bases) for it in tables),
         )
-        # Also those of other receivers' rejections, which were prolonged with these.
+        # The update has also renewed other receivers' rejections, so renew their receipts too.
         receipts = yield Sql(
             "SELECT receipt FROM ciphermq_outbox_outcome WHERE id = ANY ($1::bytea[]) AND done = 0",
             bases,
@@ -192,7 +201,7 @@ def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Opera
 
 
 def count(now_ms: int) -> Operation[int]:
-    """How many messages `listed` has."""
+    """Return how many messages `listed` would return."""
     by_row: defaultdict[int, Bitmap] = defaultdict(int)
     for each in (yield from _read("1 = 1", now_ms=now_ms)):
         by_row[each.kept_seq] |= each.bits
@@ -200,7 +209,7 @@ def count(now_ms: int) -> Operation[int]:
 
 
 def listed(now_ms: int) -> Operation[list[RejectedMessage]]:
-    """The rejected messages that can be sent again, the oldest first."""
+    """Return the rejected messages that can be resent, oldest first."""
     rejections = yield from _read("1 = 1", now_ms=now_ms)
     rows = yield Sql("SELECT id, receivers, routing_key FROM ciphermq_outbox_route")
     routes = {number: (tuple(to.split(",")), queue or to) for number, to, queue in rows}
@@ -215,7 +224,7 @@ def listed(now_ms: int) -> Operation[list[RejectedMessage]]:
 
 
 def find(bases: Sequence[bytes], now_ms: int = 0) -> Operation[list[Rejection]]:
-    """The rejections with these ids, without those that have expired by `now_ms`."""
+    """Return the rejections with these ids, except those that have expired by `now_ms`."""
     found = []
     for some in key_order.pages(bases):
         found += yield from _read("id = ANY ($1::bytea[])", some, now_ms=now_ms)
@@ -223,19 +232,19 @@ def find(bases: Sequence[bytes], now_ms: int = 0) -> Operation[list[Rejection]]:
 
 
 def of_routes(routes: list[int]) -> Operation[list[Rejection]]:
-    """The rejections of these routes."""
+    """Return the rejections on these routes."""
     return _read("route = ANY ($1::bigint[])", routes)
 
 
 def _read(condition: str, *values: object, now_ms: int = 0) -> Operation[list[Rejection]]:
-    """The rejections of such entries, in the order in which their messages were added."""
+    """Return the rejections whose entries match `condition`, in the order of their messages."""
     if not (yield from can_read()):
         return []
     rows = yield Sql(
         f"SELECT id, route, receipt, rejected_ms, (SELECT seq {_ITS_ROW}"
         f"  AND expires_ms NOT BETWEEN 1 AND {now_ms:d}), {key_holds.has_hold('e')},"
         f" (SELECT count(*) {_ITS_OUTCOMES}), (SELECT bits {_ITS_OUTCOMES} ORDER BY bits LIMIT 1)"
-        # An id begins with its time.
+        # The first six bytes of an id are its creation time.
         f" FROM {TABLE} e WHERE {condition} ORDER BY substr(id, 1, 6), (SELECT added {_ITS_ROW})",
         *values,
     )
@@ -245,7 +254,7 @@ def _read(condition: str, *values: object, now_ms: int = 0) -> Operation[list[Re
         if not (outcomes and first.kept_seq):
             continue
         parts: Rows = [(bits,)]
-        if outcomes > 1:  # the receipt has settled several parts of a row that went again
+        if outcomes > 1:  # the receipt has settled several parts of a resent row
             parts = yield Sql(
                 "SELECT bits FROM ciphermq_outbox_outcome"
                 " WHERE id = $1::bytea AND receipt = $2::bytea AND done = 0",
@@ -256,7 +265,7 @@ def _read(condition: str, *values: object, now_ms: int = 0) -> Operation[list[Re
 
 
 def withdraw(rejections: Sequence[Rejection], asked: Mapping[bytes, Bitmap]) -> Operation[None]:
-    """These messages of these rejections wait again or are cancelled, so they are not rejected."""
+    """Remove the `asked` messages from these rejections, because they are resent or cancelled."""
     for some in key_order.pages(rejections):
         rows = []
         for each in some:
@@ -268,7 +277,9 @@ def withdraw(rejections: Sequence[Rejection], asked: Mapping[bytes, Bitmap]) -> 
 
 
 def send_again(asked: Mapping[bytes, Bitmap], now_ms: int) -> Operation[int]:
-    """Make these rejected messages wait again, under the relay's lock. Returns their number."""
+    """Put rejected messages back for sending, and return their number. The caller has the relay's
+    lock.
+    """
     found = yield from find(list(asked), now_ms)
     if not (rejections := [each for each in found if each.bits & asked[each.base]]):
         return 0

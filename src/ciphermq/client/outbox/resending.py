@@ -1,7 +1,7 @@
-"""Decides when messages without a receipt are sent again, without a clock or a database.
+"""Decides when messages without a receipt are resent. This module uses no clock and no database.
 
-A sender can't see its receiver's queue, so a missing receipt alone says nothing: the queue may be
-long. As in TCP, only evidence counts, and a message's back-off must have passed as well:
+A sender can't see its receiver's queue, so a missing receipt alone proves nothing: the queue may
+just be long. As in TCP, a message is resent only on evidence, and only after its back-off:
 
 * Receipts have come for batches that were sealed later. A queue keeps the order, so the message is
   lost, and goes again. Workers finish out of order, so such a receipt counts only after a while.
@@ -11,8 +11,8 @@ long. As in TCP, only evidence counts, and a message's back-off must have passed
   time: the oldest may be a dead letter, and a lost message's key sends nothing that would show it.
 * The broker has another store. Then all that was sent is lost.
 
-A receipt that settles nothing and reaches no further is no news. Otherwise a broker could replay
-one to keep a sender waiting forever.
+A receipt that settles nothing and reaches no later batch doesn't count as news. Otherwise a broker
+could replay an old receipt to keep a sender waiting forever.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ RESEND_ATTEMPTS: Final = 30  # limit
 """How often an Outbox sends a message at most, by default. That takes about 27 hours."""
 
 OUTBOX_MESSAGES: Final = 1_000_000  # limit
-"""Messages without a receipt that an Outbox holds for one destination, by default."""
+"""How many messages without a receipt an Outbox holds for one destination, by default."""
 
 RECEIPTS_KEPT: Final = 7 * limits.DAY  # limit
 """How long an Outbox keeps a receipt, by default."""
 
 _DOUBLINGS: Final = 6
 _BACKLOG_READ: Final = 5.0
-"""Seconds in which a relay that has just connected reads the receipts that wait for it."""
+"""The seconds that a newly connected relay gets to read the receipts that are waiting for it."""
 
 Destination = tuple[str, str]
 """A queue, and the client or group that signs receipts for it."""
 
 
 class _Default(int):
-    """A number that the caller has not chosen."""
+    """Marks a default value, to tell it from the same number given by the caller."""
 
 
 _DEFAULT_ATTEMPTS: Final = _Default(RESEND_ATTEMPTS)
@@ -101,7 +101,10 @@ class Receipts:
 
 
 def for_service(policy: Receipts | None) -> Receipts:
-    """A service never stops trying by default, and asking it to keep payloads doesn't end that."""
+    """Return the receipt settings for a service, which by default retries forever.
+
+    Settings that turn on `keep_payloads` without giving `max_attempts` also retry forever.
+    """
     if policy is None:
         return Receipts(max_attempts=None)
     is_unlimited = policy.keep_payloads and hasattr(policy, "_has_default_attempts")
@@ -109,12 +112,12 @@ def for_service(policy: Receipts | None) -> Receipts:
 
 
 def backoff_ms(policy: Receipts, attempt: int) -> int:
-    """How long to wait for a receipt after attempt number `attempt`, from 1."""
+    """Return how long to wait for a receipt after attempt number `attempt`, counted from 1."""
     return math.ceil(to_seconds(policy.resend_after) * 1000) << min(attempt - 1, _DOUBLINGS)
 
 
 def all_attempts_ms(policy: Receipts) -> int:
-    """How long all attempts take together, if their number is limited."""
+    """Return how long all attempts take together. `policy.max_attempts` must not be None."""
     assert policy.max_attempts is not None  # noqa: S101
     growing = min(policy.max_attempts, _DOUBLINGS)
     rest = (policy.max_attempts - growing) * backoff_ms(policy, _DOUBLINGS + 1)
@@ -122,7 +125,10 @@ def all_attempts_ms(policy: Receipts) -> int:
 
 
 def destinations(route: Route) -> list[Destination]:
-    """Whose receipts settle a row. In a named queue, only one of its receivers gets a message."""
+    """Return the destinations whose receipts settle a row of this route.
+
+    In a named queue, only one of the route's receivers gets each message.
+    """
     return [(route.routing_key or name, name) for name in route.to]
 
 
@@ -130,9 +136,9 @@ class Evidence(NamedTuple):
     """What a route's receipts show."""
 
     reached_ms: int
-    """Messages that were sent before this time have been overtaken."""
+    """The receiver has answered later batches, so messages sent before this time were overtaken."""
     silent: bool
-    """There has been no news for a while."""
+    """Whether no receipt has brought news for a while."""
 
 
 @dataclass(slots=True)
@@ -141,11 +147,11 @@ class _Heard:
     newest_ms: int = 0
     reached_ms: int = 0
     recent: deque[tuple[float, int]] = field(default_factory=deque)
-    """When a greater `reached_ms` begins to count."""
+    """Greater values of `reached_ms` that don't count yet, each after the time when it will."""
 
 
 class ResendSchedule:
-    """What one relay has heard from its receivers. `now` is the time on a monotonic clock."""
+    """What one relay has learnt from receipts. Each `now` is a time on a monotonic clock."""
 
     def __init__(self, policy: Receipts, now: float) -> None:
         self._policy = policy
@@ -155,14 +161,15 @@ class ResendSchedule:
         self._losses = 0
         self._loss_at = -math.inf
         self.interval = min(1.0, self._after / 4)
-        """Seconds between two looks for overdue messages."""
+        """Seconds between two checks for overdue messages."""
 
     def not_listening(self, now: float) -> None:
-        """Receipts can't arrive now, so their absence shows nothing."""
+        """Note that receipts can't arrive now, so that their absence is not taken as evidence."""
         self._listening_since = now
 
     def receipt(self, where: Destination, reached_ms: int, *, settles: bool, now: float) -> None:
-        """A genuine receipt has come. `settles`: it was the first for some message."""
+        """Note a genuine receipt. `settles` is whether it was the first receipt for some
+        message."""
         heard = self._heard.setdefault(where, _Heard())
         if reached_ms > heard.newest_ms:
             heard.newest_ms = reached_ms
@@ -173,7 +180,7 @@ class ResendSchedule:
         self._mature(heard, now)
 
     def evidence(self, route: Route, now: float) -> Evidence:
-        """What is known of a route's messages now."""
+        """Return what the receipts so far show about a route's messages."""
         heard = [self._heard[each] for each in destinations(route) if each in self._heard]
         for each in heard:
             self._mature(each, now)
@@ -184,8 +191,12 @@ class ResendSchedule:
         )
 
     def accepts_loss(self, now: float) -> bool:
-        """Whether to act now on another store id. A hostile broker can show a new one at each
-        connection, so these have the same back-off as a message."""
+        """Return whether to act now on a new store id, which means that the broker has lost its
+        data.
+
+        A hostile broker could show a new id at each connection, so these losses have the same
+        back-off as a message's attempts.
+        """
         since_ms = (now - self._loss_at) * 1000
         if self._losses and since_ms < backoff_ms(self._policy, self._losses):
             return False

@@ -1,13 +1,13 @@
-"""Leaves a revoked reader out of the batches that have other readers, so that those don't wait.
+"""Leaves a revoked reader out of batches with several readers, so that the others need not wait.
 
-Only a verified CRL does that. For any other fault of a key the route waits, since the broker could
-have invented the fault. A reader stays left out while its revoked key is the latest that this
-identity trusts: its new key may still lack a person's confirmation, or the broker may have lost the
-revoked record.
+Only a verified CRL can cause that. For any other problem with a key the route waits, because the
+broker could have invented the problem. A reader stays left out as long as its revoked key is the
+latest key that this identity trusts. That covers a new key that still lacks a person's
+confirmation, and a revoked record that the broker has lost.
 
-The messages that a reader has missed are counted in one entry of `ciphermq_outbox_failed`, so each
-release and each alert on failed messages shows them. The entry's `detail` begins with the reader's
-name, and its `bits` have the revoked key.
+The messages that a reader has missed are counted in one entry of `ciphermq_outbox_failed`, so that
+every release, and every alert on failed messages, shows them. The entry's `detail` begins with the
+reader's name, and its `bits` hold the revoked key.
 """
 
 from __future__ import annotations
@@ -62,18 +62,18 @@ _log = get_logger("client")
 
 
 def reader_in(detail: str) -> str:
-    """The reader that an entry with `CODE` is about."""
+    """Return the reader's name from the `detail` of a failed entry with `CODE`."""
     return detail.partition(" ")[0]
 
 
 def read_left_out() -> Operation[dict[str, RevokedKey]]:
-    """The readers that are left out now."""
+    """Return the readers that are currently left out, each with its revoked key."""
     rows = yield Sql(f"SELECT detail, bits {_ENTRIES}", CODE)
     return {reader_in(detail): bytes(key) for detail, key in rows if detail.endswith(_LEFT_OUT)}
 
 
 def read_missed() -> Operation[dict[str, int]]:
-    """How many messages each reader has missed."""
+    """Return how many messages each reader has missed."""
     rows = yield Sql(f"SELECT detail, count {_ENTRIES}", CODE)
     missed: Counter[str] = Counter()
     for detail, count in rows:
@@ -82,7 +82,10 @@ def read_missed() -> Operation[dict[str, int]]:
 
 
 def count_missed(missed: Mapping[str, tuple[int, RevokedKey, int]], at_ms: int) -> Operation[None]:
-    """Add to the readers' entries. `missed` has a route, the key and a number of messages."""
+    """Add missed messages to the readers' failed entries.
+
+    For each reader, `missed` has a route, the revoked key and the number of messages.
+    """
     for reader, (route, key, count) in missed.items():
         values = CODE, f"{reader} {_LEFT_OUT}", count, at_ms, key
         yield Sql(
@@ -99,7 +102,10 @@ def count_missed(missed: Mapping[str, tuple[int, RevokedKey, int]], at_ms: int) 
 
 
 def _store(returned: Iterable[str], seen: Mapping[str, ReaderCertificate]) -> Operation[None]:
-    """The entries of the `returned` readers stay until `forget_failed`."""
+    """Store the certificates `seen`, and record that the `returned` readers have new keys.
+
+    The failed entries of those readers stay until `forget_failed`.
+    """
     yield from reader_certificates.store(seen)
     for reader in returned:
         yield Sql(
@@ -109,7 +115,7 @@ def _store(returned: Iterable[str], seen: Mapping[str, ReaderCertificate]) -> Op
 
 
 class RevokedReaders:
-    """Chooses the keys of one active relay's batches."""
+    """Chooses the readers' keys to which the active relay seals each batch."""
 
     def __init__(
         self,
@@ -118,9 +124,9 @@ class RevokedReaders:
         left_out: Mapping[str, RevokedKey],
         certificates: Mapping[str, ReaderCertificate],
     ) -> None:
-        """`left_out`: the result of `read_left_out`."""
+        """Start from the stored state. `left_out` is the result of `read_left_out`."""
         self._returned: set[str] = set()
-        """The readers that have usable keys again, until the relay's next commit."""
+        """The readers that have got usable keys again since the relay's last commit."""
         self._certificates = dict(certificates)
         self._unsaved: dict[str, ReaderCertificate] = {}
         self._context = context
@@ -131,12 +137,13 @@ class RevokedReaders:
         self._logged: set[str] = set()
 
     async def keys(self, route: Route) -> list[ReceiverKey]:
-        """The keys of a route's readers, except those that are left out.
+        """Return the keys of a route's readers, except the readers that are left out.
 
-        Raises as `Sealer.keys` does, also if no reader would be left.
+        Raises the same errors as `Sealer.keys`. If all readers are revoked, it raises too.
         """
         keys = await self._choose(route)
-        # Sealing to one reader alone can show its newer record, which outdates the stored one.
+        # Certificates matter only for routes with several readers. But a route with one reader can
+        # reveal a newer record, which must replace that reader's stored certificate.
         is_watched = len(route.to) > 1 or route.to[0] in self._certificates
         for name in route.to if is_watched else ():
             if isinstance(record := self._sealer.last_record(name), key_records.VerifiedRecord):
@@ -173,7 +180,7 @@ class RevokedReaders:
         return keys
 
     def missing(self, route: Route, keys: list[ReceiverKey]) -> dict[str, RevokedKey]:
-        """The readers that the last call of `keys` has left out."""
+        """Return the route's readers that have no key in `keys`, each with its revoked key."""
         present = {key.client for key in keys}
         return {name: self._left_out[name] for name in route.to if name not in present}
 
@@ -183,10 +190,12 @@ class RevokedReaders:
             return True
         try:
             await self._sealer.keys([name])
-        except (KeyRecordError, Unavailable) as error:  # the broker may await a lost record
+        # `Unavailable` can mean that the broker has lost the record, and is waiting for it.
+        except (KeyRecordError, Unavailable) as error:
             served = await self._revoked_key(name) if _may_be_revoked(error) else None
             revoked = [served, self._left_out.get(name)]
-            # Any other record may have a new key, for whose confirmation the route waits.
+            # Use the remembered key only if the broker's record is revoked or lost. Any other
+            # record may have a new key, and the route must wait for its confirmation.
             if (last := self._last_revoked(name)) and (served or await self._is_lost(name, error)):
                 revoked.append(last)
             key = await in_thread(_latest, self._context.identity, name, [*filter(None, revoked)])
@@ -202,7 +211,7 @@ class RevokedReaders:
         return False
 
     def _last_revoked(self, name: str) -> RevokedKey:
-        """The reader's key that was last sealed to, if the CRL revokes it; otherwise empty."""
+        """Return the reader's last used key if the CRL revokes it, and otherwise empty bytes."""
         last, crls = self._certificates.get(name), self._context.identity.verifier.revocation_lists
         return last.key if last is not None and last.is_revoked(crls) else b""
 
@@ -214,7 +223,8 @@ class RevokedReaders:
         return isinstance(error, UnknownReceiver)
 
     async def _record(self, name: str, *, retry: bool = True) -> bytes | None:
-        """A reader's record, not verified. None also if the broker has lost it, and awaits it."""
+        """Fetch a reader's unverified record, or return None if the broker has none or has lost
+        it."""
         context = self._context
         try:
             record: bytes = await context.request(
@@ -230,9 +240,10 @@ class RevokedReaders:
         return record
 
     async def _revoked_key(self, name: str) -> RevokedKey | None:
-        """The key in a reader's record, if the record is its own and the CRL revokes it."""
+        """Return the key in a reader's record if the record is genuine and revoked, or else
+        None."""
         if ids.group_owner(name) is not None:
-            return None  # its members are not revoked, and get the messages after its renewal
+            return None  # a group's members are not revoked, and get the messages after its renewal
         if (record := await self._record(name)) is None:
             return None
         found = key_records.revoked_key(record, name, self._context.identity.verifier, now_ms())
@@ -240,7 +251,9 @@ class RevokedReaders:
 
 
 def _may_be_revoked(error: Exception) -> bool:
-    """A certificate's expiry is checked before the CRL."""
+    """Return whether `error` can come from a revoked key. An expired key may be revoked too,
+    because expiry is checked before the CRL.
+    """
     return isinstance(error, KeyRecordRevoked | KeyRecordExpired)
 
 
@@ -253,6 +266,7 @@ def _latest(identity: Identity, name: str, keys: list[RevokedKey]) -> RevokedKey
 
 
 def _is_latest(identity: Identity, name: str, key: RevokedKey) -> bool:
-    """Whether this identity knows of no later key. A broker could replay a replaced record."""
+    """Return whether this identity knows no later key, since a broker could replay an old
+    record."""
     known, version = identity.trust.known(name), int.from_bytes(key[:8], "big")
     return known is None or (identity.trust.allows(known, key[8:]) and version >= known.version)

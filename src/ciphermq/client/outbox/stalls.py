@@ -1,8 +1,8 @@
 """Reports a relay that has messages to send and gets no confirm.
 
-Each route counts by itself, so that other traffic hides no full queue. The relay logs a stall, and
-stores it for `Outbox.status`, which other processes call. The stored marks expire unless they are
-renewed, since the next relay may be of a release that doesn't know them.
+Each route is timed separately, so that other routes' traffic doesn't hide a full queue. The relay
+logs a stall, and stores it for `Outbox.status`, which other processes call. The stored marks expire
+unless they are renewed, because the next relay may be an older release that never clears them.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ takes less."""
 _CHECK_INTERVAL: Final = 2.0
 _RENEW_INTERVAL: Final = 20.0
 _VALID_MS: Final = 90_000
-"""Long enough for a round of the relay that waits for a request's timeout."""
+"""How long a stored stall stays valid. It outlasts a round in which a request times out."""
 
 _log = get_logger("client")
 
 
 class StallWatch:
-    """The waits of one active relay. `now` is the time on a monotonic clock."""
+    """Times the active relay's waits for confirms. Each `now` is a time on a monotonic clock."""
 
     def __init__(self, reason: Callable[[int | None], str]) -> None:
         """`reason` explains why a route gets no confirm."""
@@ -37,16 +37,17 @@ class StallWatch:
         self._reason = reason
         self._since: dict[int | None, float] = {}
         self._renew_at: float | None = None
-        """None unless there is a stall."""
+        """When to renew the stored marks, or None if there is no stall."""
 
     def confirmed(self, route: int) -> None:
-        """The broker has confirmed a batch of this route."""
+        """Note that the broker has confirmed a batch of this route."""
         self._since.pop(route, None)
 
     def check(self, waiting: Iterable[int | None], now: float) -> Operation[None] | None:
-        """Log a stall's start and end. Returns what to write, if anything.
+        """Log the start and the end of a stall, and return the operation to commit, or None.
 
-        `waiting`: the routes that need a confirm, and None for rows that wait for a connection.
+        `waiting` has the routes that need a confirm. It also has None if rows wait for a
+        connection.
         """
         self.check_at = now + _CHECK_INTERVAL
         self._since = {route: self._since.get(route, now) for route in waiting}
@@ -76,8 +77,11 @@ def _store(seconds: float, at_ms: int) -> Operation[None]:
 
 
 def read_duration(sealed_ms: int | None, at_ms: int) -> Operation[float]:
-    """See `OutboxStatus.stalled_for`. `sealed_ms`, the time of the oldest unconfirmed batch, also
-    shows the stall of a relay that has stored no marks."""
+    """Return the value of `OutboxStatus.stalled_for`.
+
+    `sealed_ms` is the time of the oldest unconfirmed batch. It reveals a stall even if the relay
+    has stored no marks.
+    """
     since_ms = sealed_ms or at_ms
     if ((yield from marks.read(marks.STALLED_UNTIL)) or 0) > at_ms:
         since_ms = min(since_ms, (yield from marks.read(marks.STALLED_SINCE)) or at_ms)

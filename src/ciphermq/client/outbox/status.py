@@ -47,7 +47,8 @@ class OutboxStatus(msgspec.Struct, frozen=True):
 
 
 def read_status(now_ms: int, rejected: int | None = None) -> Operation[OutboxStatus]:
-    """See `Outbox.status`. With `rejected`, the rejected messages are not counted again."""
+    """Count the messages for `Outbox.status`. If `rejected` is given, use it instead of
+    counting."""
     ((unsealed, owed, held, first_held, sealed, sealed_ms),) = yield Sql(
         "SELECT sum(CASE WHEN again_ms = 0 THEN count - settled END)::bigint,"
         " sum(CASE WHEN again_ms > 0 THEN count - settled END)::bigint,"
@@ -61,7 +62,8 @@ def read_status(now_ms: int, rejected: int | None = None) -> Operation[OutboxSta
         "SELECT code, sum(count)::bigint FROM ciphermq_outbox_failed"
         f" WHERE {key_holds.IS_FAILURE} GROUP BY code"
     )
-    # An id begins with its time. A row from a clock that was ahead must not hide those behind it.
+    # Find the oldest message, whose id begins with its time. Skip ids from the future, so that a
+    # row from a clock that was ahead doesn't hide the rows behind it.
     first = yield Sql(
         "SELECT id, due_ms, CASE WHEN id IS NULL THEN body END FROM ciphermq_outbox_waiting"
         " WHERE due_ms <= $1::bigint AND (id IS NULL OR id < $2::bytea) ORDER BY seq LIMIT 1",
@@ -102,18 +104,18 @@ def _age(seq: int, now_ms: int) -> Operation[float]:
 
 
 class KeyBacklog(msgspec.Struct, frozen=True):
-    """The messages that are held behind the first of their key."""
+    """The messages of one key that are held behind the key's first message."""
 
     first_id: str
     held: int
     receivers: tuple[str, ...]
     first_status: str
-    """The status of these receivers' copy. That of the message covers all its copies."""
+    """The status of these receivers' copy only, whereas `Outbox.state` covers all copies."""
     queue: str
 
 
 def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
-    """Up to `most` keys with held messages whose first messages are the oldest."""
+    """Return up to `most` keys with held messages, beginning with the oldest first message."""
     if not (yield from key_order.has_table()):
         return []
     rows = yield Sql(
@@ -134,7 +136,7 @@ def _read_copy(base: bytes, route: int) -> Operation[tuple[tuple[str, ...], str,
     """Return the receivers, the status and the queue of a key's first message on one route."""
     copy = "c.id = $1::bytea AND c.route = $2::bigint"
     ((names, queue, attempts, receipts, failures, done),) = yield Sql(
-        # In PostgreSQL, a route that two transactions have stored at once is there twice.
+        # Use `max`, because in PostgreSQL two concurrent transactions can both store a route.
         "SELECT (SELECT max(receivers) FROM ciphermq_outbox_route WHERE id = $2::bigint),"
         " (SELECT max(routing_key) FROM ciphermq_outbox_route WHERE id = $2::bigint),"
         f" (SELECT max(attempts) FROM ciphermq_outbox_waiting c WHERE {copy}),"
@@ -151,7 +153,8 @@ def _read_copy(base: bytes, route: int) -> Operation[tuple[tuple[str, ...], str,
     elif failures:
         status = "failed"
     else:
-        # A relay of 2.0.0b4 leaves the hold of a message that is done.
+        # Only a hold remains. Its message was rejected, or it is done and a relay of 2.0.0b4 has
+        # not deleted the hold.
         status = "done" if done else "rejected"
     receivers = tuple((names or "").split(","))
     return receivers, status, queue or receivers[0]
@@ -165,16 +168,16 @@ class RouteBacklog(msgspec.Struct, frozen=True):
     routing_key: str
     count: int
     oldest_id: str
-    """Empty in an Outbox without an identity."""
+    """The id of the oldest message, or empty text in an Outbox without an identity."""
 
 
 def read_backlogs() -> Operation[list[RouteBacklog]]:
-    """The backlog of each route, the one with the oldest message first."""
+    """Return the backlog of each route, beginning with the route that has the oldest message."""
     rows = yield Sql(
         "SELECT DISTINCT oldest, receivers, exchange, routing_key, total, w.id, unsettled"
         " FROM (SELECT route, coalesce(min(seq), 0) AS oldest, sum(count)::bigint AS total"
         "  FROM (SELECT route, seq, count - settled AS count FROM ciphermq_outbox_waiting"
-        # Rows of plaintext are deleted when they are sealed.
+        # Plaintext rows are deleted when they are sealed, so count their batches instead.
         "   UNION ALL SELECT route, NULL, count FROM ciphermq_outbox_sealed WHERE kept = '') u"
         "  GROUP BY route) t"
         " JOIN ciphermq_outbox_route r ON r.id = t.route"

@@ -60,7 +60,7 @@ class RelayDatabase(Protocol):
 
     @property
     def active(self) -> bool:
-        """Whether this relay may send. A failure can end that: then it reads the tables anew."""
+        """Whether this relay may send. After a failure ends that, the relay reloads the tables."""
 
     def open(self) -> None:
         """Connect, and check the tables."""
@@ -72,21 +72,29 @@ class RelayDatabase(Protocol):
         """Call `wake`, in any thread, when another process reports a commit. This doesn't block."""
 
     async def prepare_sleep(self, has_rows: str) -> float:
-        """Have the next commit reported, unless the condition `has_rows` holds. Returns how long
-        the relay may sleep; 0: it must poll. This runs in the relay's loop, and raises nothing."""
+        """Arrange to be notified of the next commit, unless the SQL condition `has_rows` holds.
+
+        Returns how long the relay may sleep, or 0 if it must poll. This method runs in the relay's
+        event loop, and raises nothing.
+        """
 
     def watching(self, condition: str, wake: Callable[[], None]) -> AbstractContextManager[float]:
-        """Poll in place of an idle relay, and call `wake` once `condition` holds. Yields how long
-        the relay may sleep. This doesn't block."""
+        """Poll on behalf of an idle relay, and call `wake` once the SQL `condition` holds.
+
+        Yields how long the relay may sleep. This method doesn't block.
+        """
 
     def renew(self) -> None:
-        """Stay the active relay. It is called often."""
+        """Do what is needed to stay the active relay. The relay calls this method often."""
 
     def may_be_restored(self) -> Operation[bool]:
-        """Whether the tables may lack commits of an earlier relay. A relay's first write asks."""
+        """Return whether the tables may lack an earlier relay's commits. A relay asks in its first
+        write.
+        """
 
     def check_route(self, number: int, route: Route) -> None:
-        """Stop being the active relay, and raise, if this number is now another route's."""
+        """Raise an error and stop being the active relay if `number` now belongs to another
+        route."""
 
     def read(self, operation: Operation[T]) -> T:
         """Perform an operation that changes nothing."""
@@ -95,21 +103,22 @@ class RelayDatabase(Protocol):
         """Perform an operation in one transaction, if this is still the active relay."""
 
     def wipe_log(self) -> bool:
-        """Remove deleted rows from the database's log, where that is possible; False: not now."""
+        """Remove deleted rows from the database's log. Return False if that must be retried
+        later."""
 
     def close(self) -> None:
         """Let another relay take over, and disconnect."""
 
 
 def adding_key(identity: Identity | str | Path) -> AddingKey:
-    """The data key for an Outbox's argument `identity`, which is opened when it is needed."""
+    """Return the `AddingKey` for an Outbox's argument `identity`, which is opened at first use."""
     if isinstance(identity, Identity):
         return AddingKey(identity, check_or_renew)
     return AddingKey(lambda: load_identity(identity, None), check_or_renew)
 
 
 def receipts_policy(receipts: object, identity: object) -> Receipts | None:
-    """The settings for an Outbox's argument `receipts`. None: it asks for no receipts."""
+    """Return the settings for an Outbox's argument `receipts`, or None if receipts are off."""
     if not isinstance(receipts, bool | Receipts):
         raise UsageError(f"receipts is True, False or a Receipts object, not {receipts!r}")
     if receipts and identity is None:
@@ -121,28 +130,32 @@ def receipts_policy(receipts: object, identity: object) -> Receipts | None:
 
 
 class OutboxStore(ABC, Generic[Db]):
-    """Adds encrypted rows on a caller's connection, a `Db`, and does all else on its own."""
+    """An Outbox's tables. Encrypted rows are added on the caller's connection, of type `Db`.
+    Everything else uses the store's own connection.
+    """
 
     def __init__(
         self, keys: AddingKey | None, receipts: Receipts | None, now: Callable[[], float] | None
     ) -> None:
         self.keys = keys
-        """None: the Outbox was opened without an identity."""
+        """The data key for new rows, or None if the Outbox was opened without an identity."""
         self.receipts = receipts
         self._clock = now or clock.source.time
         self._capacity = OutboxCapacity()
         self._held_key = b""
-        """The sealing key that was the current one at the last `hold_sealing_keys`."""
+        """The id of the sealing key that was current at the last call of `hold_sealing_keys`."""
         self._active_relays: dict[int, Callable[[], None]] = {}
-        """Wakes this object's relay while that is the active one. By process, for a fork."""
+        """The function that wakes this store's relay while it is active. It is stored by process
+        id, so that a forked child doesn't call its parent's function.
+        """
 
     def now_ms(self) -> int:
-        """The time on the Outbox's clock."""
+        """Return the time on the Outbox's clock."""
         return int(self._clock() * 1000)
 
     @abstractmethod
     def place(self) -> str:
-        """The `RelayDatabase.place` of this Outbox."""
+        """Return the text that names this Outbox in messages, the same as `RelayDatabase.place`."""
 
     @abstractmethod
     def read(self, operation: Operation[T]) -> T:
@@ -157,21 +170,27 @@ class OutboxStore(ABC, Generic[Db]):
         """Perform an operation in one transaction."""
 
     def bulk_writer(self) -> Callable[[Operation[T]], T]:
-        """A `write` for many transactions in a row, which must not lock the application out."""
+        """Return a `write` function for many successive transactions, which lets the application
+        write in between.
+        """
         return self.write
 
     # --- the relay --------------------------------------------------------------------------
 
     @abstractmethod
     def relay_database(self, *, standby: bool) -> RelayDatabase:
-        """A relay's connection, not yet open. `standby`: it waits while another is active."""
+        """Return an unopened connection for a relay. With `standby`, the relay waits while another
+        is active.
+        """
 
     def set_active_relay(self, wake: Callable[[], None] | None) -> None:
-        """Note how to wake this object's relay. None: that relay is no longer the active one."""
+        """Set the function that wakes this store's relay, or None if that relay is no longer
+        active.
+        """
         self._active_relays = {} if wake is None else {os.getpid(): wake}
 
     def wake_relay(self) -> None:
-        """Wake the active relay if it is this object's."""
+        """Wake the active relay, if it was made from this store in this process."""
         if (wake := self._active_relays.get(os.getpid())) is not None:
             wake()
 
@@ -248,7 +267,9 @@ class OutboxStore(ABC, Generic[Db]):
         return added
 
     def _hold_keys(self) -> Operation[None]:
-        """Protect the rows from key rotation. It takes statements only once for each period."""
+        """Keep key rotation from deleting the rows' sealing key. This queries only once for each
+        key.
+        """
         if self.keys is not None:
             identity = self.keys.identity
             if (key_id := identity.current_key.key_id) != self._held_key:
@@ -261,8 +282,11 @@ class OutboxStore(ABC, Generic[Db]):
 
     @abstractmethod
     def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
-        """The route's number. This or `_insert` stores the route and the key unless they are
-        there. Nothing of that may be cached: the transaction may be rolled back."""
+        """Return the route's number.
+
+        This method or `_insert` must store the route and the data key if they are missing. Neither
+        may cache that they are stored, because the transaction may be rolled back.
+        """
 
     @abstractmethod
     def _insert(self, row: tuple[object, ...], route: Route, key: RowKey) -> Operation[int]:
@@ -270,4 +294,4 @@ class OutboxStore(ABC, Generic[Db]):
 
     @abstractmethod
     def _require_order_table(self) -> Operation[None]:
-        """Create the table of `key_order`, or raise `StoreError`, unless it is there."""
+        """Make sure that the table of `key_order` exists: create it, or raise `StoreError`."""

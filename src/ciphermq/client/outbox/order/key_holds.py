@@ -1,10 +1,10 @@
-"""``on_reject="hold"``: a message keeps its key waiting until it is done or given up.
+"""Implements ``on_reject="hold"``: a message blocks its key until it is done or cancelled.
 
-Such a message is added together with a hold: an entry of `ciphermq_outbox_failed` that has the
-message's id and route, and counts no messages. Every release with keys takes a message with a
-failed entry for pending, and no receipt matches an entry without messages. So a relay of 2.0.0b4
-releases no successor either. It also leaves the hold of a message that is done, which `find_ended`
-finds later.
+Such a message is added together with a hold. A hold is an entry of `ciphermq_outbox_failed` that
+has the message's id and route, and a message count of 0. Every release that supports keys treats a
+message with a failed entry as pending, and no receipt matches an entry without messages. So even a
+relay of 2.0.0b4, which doesn't know holds, keeps the key blocked. However, that relay doesn't
+delete the hold when the message is done. `find_ended` finds such holds later.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ OnReject = Literal["continue", "hold"]
 CODE: Final = "holds-key"
 IS_HOLD: Final = f"code = '{CODE}'"
 IS_FAILURE: Final = f"code <> '{CODE}'"
-"""The condition for all other entries of the table."""
+"""The SQL condition for the entries of the failed table that are real failures, not holds."""
 
 _FAILED: Final = "ciphermq_outbox_failed"
 _INSERT: Final = (
     f"INSERT INTO {_FAILED} (count, code, detail, at_ms, id, route) SELECT 0, '{CODE}', '', 0,"
 )
 _HAD_HOLD: Final = 2
-"""The `receipts` of a kept row whose message gets its hold back when it is sent again."""
+"""The value of `receipts` in a kept row whose message gets its hold back when it is resent."""
 
 
 def checked(on_reject: object, key: object) -> bool:
-    """Whether a message with these arguments gets a hold."""
+    """Validate `on_reject`, and return whether the message gets a hold."""
     if on_reject not in ("continue", "hold"):
         raise arguments.wrong("on_reject", "'continue' or 'hold'", on_reject, quote=True)
     if on_reject == "hold" and key is None:
@@ -51,13 +51,13 @@ def checked(on_reject: object, key: object) -> bool:
 
 
 def _count(table: str, row: str, condition: str = "1 = 1") -> str:
-    # With EXISTS, PostgreSQL may read a whole table into a hash.
+    # Count instead of using EXISTS, for which PostgreSQL may read a whole table into a hash.
     same = f"x.id = {row}.id AND x.route = {row}.route"
     return f"(SELECT count(*) FROM {table} x WHERE {same} AND {condition})"
 
 
 def has_hold(row: str) -> str:
-    """The condition that the message of the row with this alias has a hold."""
+    """Return the SQL condition that the message in the row with the alias `row` has a hold."""
     return f"{_count(_FAILED, row, IS_HOLD)} > 0"
 
 
@@ -67,12 +67,14 @@ def add(entry: Entry) -> Operation[None]:
 
 
 def deleting(seqs: Sequence[int]) -> Sql | None:
-    """The write that deletes these holds, for `together`."""
+    """Return the statement that deletes these holds, for use with `together`."""
     return for_any(f"DELETE FROM {_FAILED} WHERE seq = ANY ($1::bigint[])", seqs)
 
 
 def delete_with_failures(condition: str, *values: object) -> Operation[None]:
-    """Delete the holds of such failed entries ``f``, which are about to be forgotten."""
+    """Delete the holds of the failed entries ``f`` that match `condition`, before those entries are
+    forgotten.
+    """
     yield Sql(
         f"DELETE FROM {_FAILED} WHERE {IS_HOLD} AND (id, route) IN"
         f" (SELECT id, route FROM {_FAILED} f WHERE code <> 'cancelled' AND {condition})",
@@ -81,13 +83,13 @@ def delete_with_failures(condition: str, *values: object) -> Operation[None]:
 
 
 def note_in_kept(bases: Sequence[bytes]) -> Operation[None]:
-    """Let the kept rows with these ids remember their holds, which are about to be deleted."""
+    """Record in the kept rows with these ids that they had holds, before the holds are deleted."""
     note = f"UPDATE {kept_payloads.TABLE} SET receipts = {_HAD_HOLD} WHERE id = ANY ($1::bytea[])"
     yield from together(for_any(note, bases))
 
 
 def restore(kept: Mapping[int, bytes]) -> Operation[None]:
-    """Give their holds back to kept rows that wait again. `kept` has their ids by their `seq`."""
+    """Recreate the holds of kept rows that are being resent. `kept` maps each `seq` to its id."""
     insert = (
         f"{_INSERT} id, route FROM {kept_payloads.TABLE} k WHERE seq = ANY ($1::bigint[])"
         f" AND receipts = {_HAD_HOLD} AND NOT {has_hold('k')}"
@@ -96,8 +98,11 @@ def restore(kept: Mapping[int, bytes]) -> Operation[None]:
 
 
 def find_ended(after: int) -> Operation[tuple[list[int], int]]:
-    """Check a page of holds behind a `seq`. Returns those whose messages a process of an earlier
-    release has ended, and the last `seq` unless this was the last page."""
+    """Find holds that an earlier release has left behind, in one page of entries after `after`.
+
+    Returns the `seq` of each hold whose message has ended, and the `seq` at which to continue, or 0
+    after the last page.
+    """
     rows = yield Sql(
         f"SELECT seq, {IS_ALONE} FROM {_FAILED} f WHERE seq > $1::bigint"
         f" ORDER BY seq LIMIT {key_order.PAGE}",
@@ -108,7 +113,10 @@ def find_ended(after: int) -> Operation[tuple[list[int], int]]:
 
 
 def release_ended(seqs: Sequence[int]) -> Operation[None]:
-    """Delete the holds from `find_ended`, unless their messages wait again. Their keys go on."""
+    """Delete the holds that `find_ended` has found, and unblock their keys.
+
+    A hold stays if its message has been put back for sending in the meantime.
+    """
     ended = yield from _ended(seqs)
     if (yield from kept_payloads.has_table()):
         yield from note_in_kept(list(ended.values()))
@@ -119,11 +127,11 @@ def release_ended(seqs: Sequence[int]) -> Operation[None]:
 _FAILURES: Final = _count(_FAILED, "f", f"{IS_FAILURE} AND code <> 'cancelled'")
 _CANCELLATIONS: Final = _count(_FAILED, "f", "code = 'cancelled' AND x.seq > f.seq")
 IS_ALONE: Final = f"{IS_HOLD} AND {_count('ciphermq_outbox_waiting', 'f')} = 0 AND {_FAILURES} = 0"
-"""The condition that ``f`` is a hold whose message neither waits nor has failed."""
+"""The SQL condition that ``f`` is a hold whose message is neither waiting nor failed."""
 
 
 def _ended(seqs: Sequence[int]) -> Operation[dict[int, bytes]]:
-    """Those of these holds whose messages are done or cancelled, with their ids."""
+    """Select the holds whose messages are done or cancelled, and return their ids by `seq`."""
     if not seqs:
         return {}
     holds = yield Sql(
@@ -144,7 +152,7 @@ def _ended(seqs: Sequence[int]) -> Operation[dict[int, bytes]]:
 
 
 def _outcomes(bases: list[bytes]) -> Operation[set[tuple[bytes, str, str, int]]]:
-    """The outcomes with these ids: each one's id, queue and receiver, and whether it is "done"."""
+    """Return the stored outcomes of these ids, each as (id, queue, receiver, 1 if done else 0)."""
     found: set[tuple[bytes, str, str, int]] = set()
     if bases:
         rows = yield Sql(

@@ -1,7 +1,7 @@
-"""Order by key: a key's next message leaves the Outbox only when the one before has ended.
+"""Order by key: a key's next message leaves the Outbox only when the previous one has ended.
 
-A message with a key is added as a held row of `ciphermq_outbox_waiting`. No relay sends such a row,
-and one of an earlier release keeps its data key like any other's. The message also has an entry in
+A message with a key is added as a held row of `ciphermq_outbox_waiting`. No relay sends a held row,
+and even a relay of an earlier release keeps the row's data key. The message also has an entry in
 `ciphermq_outbox_order`::
 
     digest   stands for its queue and its key
@@ -9,13 +9,14 @@ and one of an earlier release keeps its data key like any other's. The message a
              1: open. `place` is its position among all entries, which a relay has given it
              2: ended. It stays as long as its payload is kept, for `Outbox.resend`
 
-An application's transaction only inserts, so it waits for no other. All other changes happen
-under the relay's lock. A relay gives the places, because a transaction can commit a
-low `seq` after a higher one of the same key has left.
+An application's transaction only inserts, so it never waits for another transaction. All other
+changes happen under the relay's lock. The relay assigns the places, because `seq` is not a safe
+order: a transaction can commit a low `seq` after a higher `seq` of the same key has been sent.
 
-No entry records whether its message has ended, since a process of an earlier release can end one
-without knowing this table. A message is pending while it has a waiting row, or a failed entry that
-is not cancelled. A key's head is its first open entry that is pending, and only a head is released.
+An entry doesn't reliably show whether its message has ended, because a process of an earlier
+release can end a message without knowing this table. A message is pending while it has a waiting
+row, or a failed entry that is not cancelled. A key's head is its first open entry that is pending,
+and only a head is released for sending.
 """
 
 from __future__ import annotations
@@ -62,22 +63,28 @@ NOT_MIGRATED: Final = (
 )
 
 HELD: Final = 2
-"""A held row has this as its `receipts`, and its negative as its `again_ms`. So the row is in none
-of the indexes in which a relay looks for work."""
+"""The value of `receipts` in a held row, whose `again_ms` is `-HELD`. These values keep the row out
+of all the indexes in which a relay looks for work.
+"""
 
 STAGED: Final = 3
-"""The `receipts` of a held row while `resend` may have more of its key to put back. Every release
-with keys takes it for pending and doesn't release it, so the key waits, even if `resend` is killed.
-Only a new row is staged: a relay that has read a row checks just whether it is `HELD` since."""
+"""The value of `receipts` in a held row while `resend` may have more rows of its key to put back.
+
+Every release that supports keys treats a staged row as pending and doesn't release it, so the key
+stays blocked even if `resend` is killed. Only a newly inserted row is staged, because a relay that
+has already read a row only checks whether the row has become `HELD` since.
+"""
 
 _NEW: Final = in_index("state = 0")
 _OPEN: Final = in_index("state = 1")
-"""Both states are also in the index by route, of which PostgreSQL would read all."""
+"""The conditions for new and for open entries. Both carry an index hint, because PostgreSQL could
+otherwise read the whole index by route, which also covers these states.
+"""
 
 HAS_NEW: Final = f"(SELECT place FROM {TABLE} WHERE {_NEW} ORDER BY place LIMIT 1) IS NOT NULL"
 
 PAGE: Final = 512
-"""Entries in one statement."""
+"""How many entries one statement handles."""
 
 _WAITING: Final = "ciphermq_outbox_waiting"
 _LISTED: Final = (
@@ -91,8 +98,8 @@ def _rows_of(entry: str, table: str) -> str:
 
 
 def is_pending(entry: str) -> str:
-    """The condition that the message of the entry with this alias has not ended."""
-    # With EXISTS, PostgreSQL may read a whole table into a hash.
+    """Return the SQL condition that the message of the entry with this alias has not ended."""
+    # Count instead of using EXISTS, for which PostgreSQL may read a whole table into a hash.
     return (
         f"((SELECT count(*) {_rows_of(entry, _WAITING)}) > 0 OR (SELECT count(*)"
         f" {_rows_of(entry, 'ciphermq_outbox_failed')} AND r.code <> 'cancelled') > 0)"
@@ -100,20 +107,20 @@ def is_pending(entry: str) -> str:
 
 
 def of_head(value: str) -> str:
-    """A value of the head ``h`` of the key of ``o``."""
+    """Return a subquery that selects `value` from ``h``, the head of the key of entry ``o``."""
     return (
         f"(SELECT {value} FROM {TABLE} h WHERE h.digest = o.digest AND {_OPEN}"
         f" AND {is_pending('h')} ORDER BY h.place LIMIT 1)"
     )
 
 
-# With `min(r.seq)`, PostgreSQL may search the primary key.
+# The `+ 0` keeps PostgreSQL from scanning the primary key, as it may for a plain `min(r.seq)`.
 _HEAD_ROW: Final = of_head(f"(SELECT min(r.seq + 0) {_rows_of('h', _WAITING)})")
 _KEPT_ROWS: Final = f"(SELECT count(*) {_rows_of('o', kept_payloads.TABLE)})"
 
 
 def has_table() -> Operation[bool]:
-    """Whether the table can be used."""
+    """Return whether the order table exists and this role may read it."""
     return bool((yield Sql(FIND_USABLE_TABLE)))
 
 
@@ -121,7 +128,8 @@ def has_table() -> Operation[bool]:
 
 
 def checked(key: object, *, exchange: str, receipts: bool, expires: bool) -> bytes:
-    """A key's bytes. Raises `UsageError` for a message whose order could not be kept."""
+    """Return the key as bytes. Raises `UsageError` if the message's options rule out order by
+    key."""
     if exchange:
         raise UsageError(
             "`key` needs a receipt for each message, and nobody owes one through an `exchange`: "
@@ -134,7 +142,7 @@ def checked(key: object, *, exchange: str, receipts: bool, expires: bool) -> byt
             "a message with a `key` can't have a `ttl`: an expired message may still be in a "
             "handler, so its key could not go on. Put the deadline into the payload instead"
         )
-    # One program may have an id as a number or a UUID, and another as text.
+    # One program may pass an id as a number or a UUID, and another as text. Both must give one key.
     if isinstance(key, int | UUID) and not isinstance(key, bool):
         key = str(key if isinstance(key, UUID) else int(key))
     if isinstance(key, str):
@@ -145,7 +153,7 @@ def checked(key: object, *, exchange: str, receipts: bool, expires: bool) -> byt
 
 
 def _digest(route: Route, key: bytes) -> bytes:
-    # By queue, since several routes can lead to one.
+    # Several routes can lead to one queue, so the digest covers the queue instead of the route.
     names = f"CipherMQ/2 order key\0{route.routing_key or route.to[0]}\0"
     return hashlib.sha256(names.encode() + key).digest()[:16]
 
@@ -160,20 +168,20 @@ def enter(entry: Entry, seq: int, route: Route, key: bytes) -> Operation[None]:
 
 
 def count(route: int, least_id: bytes = b"") -> Operation[int]:
-    """How many messages of a route have a key, and have not ended, from `least_id` on."""
+    """Count a route's messages that have a key and have not ended, from the id `least_id` on."""
     counting = f"SELECT count(*) FROM {TABLE} WHERE route = $1::bigint AND {in_index('state < 2')}"
     if least_id:
         rows = yield Sql(f"{counting} AND id >= $2::bytea", route, least_id)
-    else:  # the index alone can answer
+    else:  # without a condition on the id, PostgreSQL needs only the index
         rows = yield Sql(counting, route)
     return int(rows[0][0])
 
 
 def last_pending(route: Route, key: bytes) -> Operation[bytes | None]:
-    """The id of a key's last message that has not ended.
+    """Return the id of a key's last message that has not ended, or None if there is none.
 
-    New entries have no index by key, so only the latest are searched. There are more of them only
-    while no relay keeps up.
+    New entries have no index by key, so only the latest `PAGE` of them are searched. More new
+    entries than that exist only while no relay keeps up.
     """
     ((new, opened),) = yield Sql(
         f"SELECT (SELECT id FROM (SELECT id, digest FROM {TABLE} WHERE {_NEW}"
@@ -189,13 +197,16 @@ def last_pending(route: Route, key: bytes) -> Operation[bytes | None]:
 
 
 def has_new() -> Operation[bool]:
-    """Whether `admit` has work."""
+    """Return whether there are new entries for `admit` to open."""
     return (yield from has_table()) and bool((yield Sql(f"SELECT 1 WHERE {HAS_NEW}")))
 
 
 def admit(*, keeps: bool) -> Operation[bool]:
-    """Open the oldest new entries, and release the heads among them. Returns whether more may be
-    new. `keeps`: whether the table of kept payloads can be used."""
+    """Open the oldest new entries, and release each one that is the head of its key.
+
+    Returns whether more new entries may remain. `keeps` is whether the table of kept payloads can
+    be used.
+    """
     entries = (
         "SELECT id, route, digest,"
         " (SELECT position FROM ciphermq_outbox_source WHERE source = $1::text), place"
@@ -248,15 +259,18 @@ def advance(bases: Sequence[bytes], *, keeps: bool, routes: Iterable[int] = ()) 
 
 
 def routes_of_held(seqs: list[int]) -> Operation[set[int]]:
-    """The routes of those among these rows that are held."""
+    """Return the routes of the held rows among `seqs`."""
     those = f"seq = ANY ($1::bigint[]) AND receipts = {HELD}"
     return {row[0] for row in (yield Sql(f"SELECT route FROM {_WAITING} WHERE {those}", seqs))}
 
 
 def ended_unnoticed(after: bytes) -> Operation[tuple[list[bytes], bytes]]:
-    """Check a page of the open entries behind a digest. Returns the ids of those whose messages
-    have ended, and the last digest unless this was the last page. The rest of that key can wait:
-    only its first entries hold it up."""
+    """Find open entries whose messages have ended, in one page of entries after the digest `after`.
+
+    Returns their ids, and the digest at which to continue, or empty bytes after the last page. The
+    next page skips the remaining entries of that digest's key. That is harmless, because only a
+    key's first entries can block it.
+    """
     entries = f"SELECT digest, place, id, route FROM {TABLE} WHERE {_OPEN} AND digest > $1::bytea"
     page = first_rows(entries, "digest, place", PAGE)
     rows = yield Sql(
@@ -271,7 +285,7 @@ def ended_unnoticed(after: bytes) -> Operation[tuple[list[bytes], bytes]]:
 
 
 def digests(bases: Iterable[bytes]) -> Operation[dict[Entry, bytes]]:
-    """The entries with these ids, and their digests. It takes no statement unless one has a key."""
+    """Return the digests of the entries with these ids. If no id has a key, no statement runs."""
     found: dict[Entry, bytes] = {}
     if (keyed := list(filter(ids.is_keyed, bases))) and (yield from has_table()):
         for some in pages(keyed):
@@ -283,14 +297,18 @@ def digests(bases: Iterable[bytes]) -> Operation[dict[Entry, bytes]]:
 
 
 def check_rights(bases: Iterable[bytes]) -> Operation[None]:
-    """Raise `StoreError` if this role would send these messages again without their order."""
+    """Raise `StoreError` if one of these messages has a key and this role can't use the order
+    table, because resending would then break the order.
+    """
     if any(map(ids.is_keyed, bases)) and (yield Sql(FIND_TABLE)) and not (yield from has_table()):
         raise StoreError(NOT_MIGRATED)
 
 
 def behind(base: bytes, routes: Sequence[int] = ()) -> Operation[list[bytes]]:
-    """The ids of the messages that wait behind this one in its key, the last first. With
-    `routes`, only its copies on those count."""
+    """Return the ids of the messages that wait behind the message `base` in its key, last first.
+
+    With `routes`, only the message's copies on those routes are considered.
+    """
     yield from check_rights([base])
     if not (yield from digests([base])):
         return []
@@ -306,9 +324,10 @@ def behind(base: bytes, routes: Sequence[int] = ()) -> Operation[list[bytes]]:
 
 
 def given_up(bases: Iterable[bytes]) -> Operation[None]:
-    """Let the keys of these messages go on, as far as they are cancelled or forgotten."""
+    """Unblock the keys of those of these messages that have been cancelled or forgotten."""
     if entries := (yield from digests(bases)):
-        # `advance` gets one entry of each key: each search for a head steps over all ended ones.
+        # Each search for a key's head steps over all its ended entries. So close the others here,
+        # and pass only one entry of each key to `advance`.
         last = {digest: entry for entry, digest in entries.items()}
         keeps = yield from kept_payloads.has_table()
         kept = _KEPT_ROWS if keeps else "0"
@@ -327,13 +346,15 @@ def _hold(condition: str, receipts: int = HELD) -> str:
 
 
 def put_back(rows: Sequence[Entry], *, staged: bool = False) -> Operation[None]:
-    """These rows wait again: return those that have a key to their places in it. If they are
-    `staged`, their keys wait for `unstage`."""
+    """Return rows that are being resent to their places in their keys.
+
+    Rows without a key are ignored. With `staged`, the keys stay blocked until `unstage` is called.
+    """
     yield from check_rights(base for base, _ in rows)
     found = yield from digests(base for base, _ in rows)
     if not (entries := [each for each in rows if each in found]):
         return
-    # Each key's present head may have to wait for them.
+    # A restored row may come before its key's current head, so hold each head again.
     one_of_each = list({found[each]: each for each in entries}.values())
     for some in pages(one_of_each):
         heads = yield Sql(
@@ -344,7 +365,7 @@ def put_back(rows: Sequence[Entry], *, staged: bool = False) -> Operation[None]:
         yield from together(for_any(_hold("seq = ANY ($1::bigint[])"), seqs))
     for some in pages(entries):
         yield from together(
-            # SQLite's index by id is partial, and `_THESE` alone would read all rows.
+            # SQLite's index by id is partial. Without `id IS NOT NULL`, it would read all rows.
             for_rows(_hold(f"id IS NOT NULL AND {_THESE}", STAGED if staged else HELD), some),
             for_rows(f"UPDATE {TABLE} SET state = 1 WHERE {_THESE}", some),
         )
@@ -353,14 +374,14 @@ def put_back(rows: Sequence[Entry], *, staged: bool = False) -> Operation[None]:
 
 
 def find_staged(routes: Sequence[int]) -> Operation[list[Entry]]:
-    """The staged rows of these routes, the oldest first. This reads all waiting rows."""
+    """Return the staged rows of these routes, oldest first. This reads all waiting rows."""
     those = f"route = ANY ($1::bigint[]) AND receipts = {STAGED}"
     rows = yield Sql(f"SELECT id, route FROM {_WAITING} WHERE {those} ORDER BY seq", list(routes))
     return [(base, route) for base, route in rows]
 
 
 def unstage(rows: Sequence[Entry]) -> Operation[None]:
-    """Make held rows of a page of staged ones, and release the heads among them."""
+    """Turn a page of staged rows into held rows, and release each that is the head of its key."""
     those = f"id IS NOT NULL AND {_THESE} AND receipts = {STAGED}"
     yield from together(for_rows(f"UPDATE {_WAITING} SET receipts = {HELD} WHERE {those}", rows))
     keeps = yield from kept_payloads.has_table()
@@ -371,7 +392,7 @@ def prune(before_ms: int) -> Operation[None]:
     """Delete the ended entries whose kept payloads are about to be deleted."""
     if not (yield from has_table()):
         return
-    # Two statements, since PostgreSQL may read a week's entries for a join.
+    # Use two statements, because for a join PostgreSQL may read a whole week's entries.
     expired = in_range("at_ms", below="$1::bigint")
     rows = yield Sql(f"SELECT id, route FROM {kept_payloads.TABLE} WHERE {expired}", before_ms)
     these = _LISTED + and_among("id", of_hidden_length("$1", "bytea"))
@@ -380,5 +401,5 @@ def prune(before_ms: int) -> Operation[None]:
 
 
 def pages(items: Sequence[T]) -> Iterator[list[T]]:
-    """`items`, in lists that suit one statement."""
+    """Split `items` into lists that are small enough for one statement."""
     return (list(items[at : at + PAGE]) for at in range(0, len(items), PAGE))

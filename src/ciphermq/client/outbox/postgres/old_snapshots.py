@@ -1,7 +1,7 @@
-"""Warns of a session that keeps PostgreSQL from removing the rows of past messages.
+"""Warns about a session whose old snapshot keeps PostgreSQL from vacuuming deleted rows.
 
-Each poll then reads all of those rows. A relay can't skip them by remembering a position, because a
-transaction can commit a low `seq` at any time.
+Each of the relay's polls then reads all those dead rows. A relay can't skip them by remembering a
+position, because a transaction can commit a low `seq` at any time.
 """
 
 from __future__ import annotations
@@ -16,10 +16,14 @@ from ciphermq.client.database.operations import query
 from ciphermq.errors import StoreError
 
 OUTBOX_SNAPSHOT_CHECK: Final = 30.0  # limit
-"""How often a relay looks for PostgreSQL's oldest snapshot. It warns of one that it finds twice."""
+"""How often a relay looks for PostgreSQL's oldest snapshot. It warns if it finds the same snapshot
+twice.
+"""
 
 OUTBOX_DEAD_ROWS: Final = 2000  # limit
-"""The dead rows from which an old snapshot gets a warning. Fewer add little to a poll."""
+"""How many dead rows there must be before an old snapshot causes a warning. Fewer rows hardly slow
+a poll down.
+"""
 
 _OLDEST: Final = """
     WITH sessions AS (
@@ -41,15 +45,18 @@ _OLDEST: Final = """
     FROM holders WHERE age(horizon) > 0 AND horizon IS NOT NULL
     ORDER BY age(horizon) DESC, is_reader LIMIT 1
 """
-"""Every role may read these columns. A transaction that has written, in any database, makes all
-later snapshots as old as itself, so it is named before them. A session without a database is that
-of a standby with ``hot_standby_feedback``."""
+"""Finds who holds the oldest snapshot, using only columns that every role may read.
+
+An open transaction that has written, in any database, makes all later snapshots as old as itself.
+So such a writer is named in preference to readers. A session without a database belongs to a
+standby with ``hot_standby_feedback``.
+"""
 
 _log = get_logger("client")
 
 
 class SnapshotCheck:
-    """Belongs to one relay, and warns once of each snapshot."""
+    """One relay's periodic check for old snapshots. It warns once about each snapshot."""
 
     def __init__(self, connection: OwnConnection) -> None:
         self._connection = connection
@@ -65,7 +72,7 @@ class SnapshotCheck:
         try:
             rows = self._connection.read(query(_OLDEST))
         except StoreError as error:
-            if not error.temporary:  # an administrator may have revoked the views
+            if not error.temporary:  # an administrator may have revoked access to the system views
                 self._due = math.inf
                 _log.info("the relay can't look for old snapshots", reason=str(error))
             return

@@ -1,8 +1,9 @@
-"""Whose Outbox a schema of PostgreSQL has, if it is not the first of the search path.
+"""Decides who owns an Outbox that is in a later schema of PostgreSQL's search path.
 
-With the path ``stock, public``, the Outbox in ``public`` may be another service's, whose relay
-would never send our messages. Or it is ours, and new tables would hide the messages that wait
-there. The names in the tables are not verified: this only prevents a mistake.
+With the path ``stock, public``, the Outbox in ``public`` may belong to another service, whose relay
+would never send our messages. Or it may be ours, and then new tables in ``stock`` would hide the
+messages that wait there. The names in the tables are not verified, so this check only prevents
+mistakes.
 """
 
 from __future__ import annotations
@@ -23,17 +24,19 @@ _log = get_logger("client")
 
 
 class OutboxOwner:
-    """The identity of a `PostgresOutbox` (a `schema.TableOwner`)."""
+    """The identity that uses a `PostgresOutbox`. It implements `schema.TableOwner`."""
 
     entries = "ciphermq_outbox_waiting"
 
     def __init__(self, identity: Identity | str | Path) -> None:
-        """The identity is opened only when its name matters."""
+        """Remember the identity, which is opened only when its name is needed."""
         self._keys = adding_key(identity)
         self._warned = False
 
     def is_foreign(self, schema: str) -> Operation[bool]:
-        """Whether only other identities have used the Outbox in `schema`."""
+        """Return whether the Outbox in `schema` is closed to this role, or only others have used
+        it.
+        """
         ((usable,),) = yield Sql(
             "SELECT has_table_privilege($1::text, 'SELECT, INSERT')",
             f"{schema}.{self.entries}",
@@ -58,7 +61,7 @@ class OutboxOwner:
         return False
 
     def created(self) -> Operation[None]:
-        """Record the identity, as its first relay will."""
+        """Record the identity's name in the new tables, as its first relay would do later."""
         if name := self._known_name():
             yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", name)
 

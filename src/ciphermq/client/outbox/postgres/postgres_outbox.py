@@ -73,12 +73,12 @@ class PostgresOutbox(OutboxBase):
 
     @property
     def sender(self) -> str:
-        """Internal: the name of its identity, which this opens."""
+        """Internal: the name of the Outbox's identity. Reading this property opens the identity."""
         return self._store.keys.identity.name
 
     @property
     def has_receipts(self) -> bool:
-        """Internal: whether its messages ask for receipts."""
+        """Internal: whether the Outbox's messages ask for receipts."""
         return self._store.receipts is not None
 
     @staticmethod
@@ -105,7 +105,7 @@ class PostgresOutbox(OutboxBase):
         self._store.create_tables()
 
     def close(self) -> None:
-        """Close the Outbox's own connection. A relay has another.
+        """Close the Outbox's own connection. A relay has a separate connection, which stays open.
 
         A later call connects again, and opens an identity that was given by name or directory anew.
         """

@@ -1,8 +1,8 @@
 """Advances an Outbox's sequences that are behind their tables.
 
 Logical replication, and tools that copy only rows, leave each sequence at 1. A new row would then
-collide with a waiting one, or overtake it. Only a role with UPDATE on a sequence can advance it,
-and inserting needs no such right. So other roles get an error that has the statement.
+collide with a waiting row, or overtake it. Advancing a sequence needs the UPDATE right on it, which
+a role that only inserts may lack. Such a role gets an error that contains the statement to run.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ _INSERT_IF_KNOWN: Final = (
 )
 _DELETE: Final = f"DELETE FROM {_WAITING} WHERE seq = $1::bigint"
 _MOST_INSERTS: Final = 3
-"""Two transactions that advance a sequence at once can set it back a little."""
+"""How often an insert is tried. Two transactions that advance a sequence at the same time can set
+it back a little, so one repair may not be enough.
+"""
 
 
 def advance_all() -> Operation[None]:
-    """Advance the sequences whose numbers order or name rows, as far as this role may."""
+    """Advance each sequence that orders or identifies rows, if this role has the right to do so."""
     tables = [_WAITING, "ciphermq_outbox_sealed", "ciphermq_outbox_failed"]
     if (yield from failed_payloads.has_table()):
         tables.append(failed_payloads.TABLE)
@@ -40,7 +42,8 @@ def advance_all() -> Operation[None]:
 
 
 def _advancing(table: str) -> str:
-    # The snapshot is older than `nextval`, so a sequence that is in order is above all its rows.
+    # The statement's snapshot is taken before `nextval` runs. So a healthy sequence always returns
+    # a value above all visible rows, and is not changed by `setval`.
     return (
         f"SELECT setval(name, highest) FROM (SELECT pg_get_serial_sequence('{table}', 'seq')"
         f" AS name, max(seq) AS highest FROM {table}) t WHERE CASE WHEN highest IS NOT NULL"
@@ -49,7 +52,8 @@ def _advancing(table: str) -> str:
 
 
 def left_behind(table: str) -> StoreError:
-    """The error for a sequence that this role can't advance."""
+    """Return the error for a sequence that is behind its table, and that this role can't
+    advance."""
     return StoreError(
         f"the sequence of {table} is behind the table's rows, as after a move by logical "
         "replication, and this role may not advance it: as the table's owner, run "
@@ -58,10 +62,11 @@ def left_behind(table: str) -> StoreError:
 
 
 class WaitingOrder:
-    """Inserts one process's rows behind all that wait. Threads may share it.
+    """Makes sure that a process's new rows get a higher `seq` than all waiting rows.
 
-    Reading the table's end in each transaction would make serialisable ones fail. So a process
-    reads it for its first row, and whenever a row's `seq` is not above that of its last one.
+    Reading the table's highest `seq` in each transaction would make serialisable transactions fail.
+    So a process reads it only for its first row, and whenever a new row's `seq` is not above the
+    previous row's. Threads may share this object.
     """
 
     def __init__(self) -> None:
@@ -69,8 +74,10 @@ class WaitingOrder:
         self._waker = RelayWaker()
 
     def insert(self, row: tuple[object, ...], store_names: Sql) -> Operation[int]:
-        """Insert a row, and return its `seq`. `store_names` stores its route and its key unless
-        they are there."""
+        """Insert a row, and return its `seq`.
+
+        `store_names` is the statement that stores the row's route and data key if they are missing.
+        """
         wake = yield from self._waker.expression()
         last = self._last_seq
         inserted = yield Sql(f"{_INSERT_IF_KNOWN}, {wake}", *row)
@@ -91,6 +98,6 @@ class WaitingOrder:
                 self._last_seq = inserted[0][0]
                 return int(inserted[0][0])
             yield Sql(_advancing(_WAITING))
-        if inserted:  # the application may go on with its transaction
+        if inserted:  # the application may catch the error and commit
             yield Sql(_DELETE, inserted[0][0])
         raise left_behind(_WAITING)

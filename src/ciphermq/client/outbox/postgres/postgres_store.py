@@ -39,15 +39,19 @@ from ciphermq.protocol.message import OutgoingMessage, Payload
 T = TypeVar("T")
 
 OUTBOXES: Final[WeakSet[PostgresOutboxStore]] = WeakSet()
-"""The Outboxes of this process, among which ``manage.py ciphermq_relay`` finds the project's."""
+"""The Outboxes of this process. ``manage.py ciphermq_relay`` looks for the project's Outbox
+here."""
 
 
 OWN_TRANSACTION: Final = object()
-"""In place of a connection: `add` commits the message on the store's own connection."""
+"""Pass this instead of a connection to make `add` commit on the store's own connection."""
 
 
 class PostgresOutboxStore(OutboxStore[object]):
-    """Threads and tasks may share it. Making one reads no file and opens no connection."""
+    """An Outbox's tables in PostgreSQL. Threads and tasks may share a store.
+
+    Creating a store reads no file and opens no connection.
+    """
 
     keys: AddingKey
 
@@ -79,7 +83,7 @@ class PostgresOutboxStore(OutboxStore[object]):
         self._own.create_tables()
 
     def close(self) -> None:
-        """Close the own connection, and forget the identity. A later call opens both again."""
+        """Close the store's connection, and forget the identity. A later call reopens both."""
         self._own.close()
         self.keys = adding_key(self.identity)
         self._capacity = OutboxCapacity()
@@ -115,7 +119,7 @@ class PostgresOutboxStore(OutboxStore[object]):
         return OwnConnection(self.database, self._tables, timeout=self._timeout)
 
     def disconnect(self) -> None:
-        """Close the own connection, which adding doesn't need. A later call opens it again."""
+        """Close the store's connection, which `add` doesn't need. A later call reopens it."""
         self._own.close()
 
     def place(self) -> str:
@@ -131,7 +135,7 @@ class PostgresOutboxStore(OutboxStore[object]):
         return self._own.run(self._waking_relay(operation))
 
     def _waking_relay(self, operation: Operation[T]) -> Operation[T]:
-        """An operator's change, such as a retry or a cancellation, can leave rows to be sent."""
+        """Run `operation`, and wake the relay: a retry or a cancellation can make rows sendable."""
         result = yield from operation
         wake = yield from self._waker.expression()
         yield Sql(f"SELECT {wake}")
@@ -142,7 +146,7 @@ class PostgresOutboxStore(OutboxStore[object]):
         names = ",".join(route.to), route.exchange, route.routing_key
         if any("\0" in name for name in names):
             raise UsageError("PostgreSQL can't store a route with a NUL character in its names")
-        # Computed, so that transactions that don't see each other agree on it.
+        # The number is a hash of the names, so that concurrent transactions agree on it.
         digest = hashlib.sha256("\0".join(names).encode()).digest()
         return int.from_bytes(digest[:8], "big") >> 1
 

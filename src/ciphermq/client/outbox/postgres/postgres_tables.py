@@ -1,19 +1,20 @@
 """An Outbox's tables in PostgreSQL, and the lease that makes one relay the active one.
 
-Applications' transactions only insert, and into no unique index but those of a sequence or a random
-id. So none waits for another or for the relay, and a route or a key that two of them store is there
-twice.
+Applications' transactions only insert, and the only unique indexes that they touch are on a
+sequence or a random id. So they never wait for each other or for the relay. The price is that a
+route or a data key appears twice if two transactions store it at the same time.
 
-The lease is a row, because a pooler in transaction mode keeps no session's lock. Its time only
-decides when another relay may take over. What keeps two relays apart is the fence: each transaction
-of a relay begins by raising the row's counter from the value that the relay has left there. That
-also fails after a failover or a restore which has lost the relay's last commits. And it fails on
-any other server or table than that of the lease: a standby or a backup that lacks a row which the
-relay has read can give that row's `seq` to another message.
+The lease is a row, because a pooler in transaction mode doesn't preserve session locks. The lease's
+expiry only decides when another relay may take over. What keeps two relays apart is the fence: each
+transaction of a relay begins by incrementing the row's counter, which must still have the value
+that this relay left there. The fence also fails after a failover or a restore that has lost the
+relay's last commits. And it fails on any server or table other than the one where the lease was
+taken, because a standby or a backup may lack a row that the relay has read, and give that row's
+`seq` to another message.
 
-A relay sends only what it has committed itself. That commit waits for the disk and the synchronous
-standby, and it follows the application's in the log. So the application's commit is durable by
-then, even if it was asynchronous or its wait was cancelled.
+A relay sends only what it has committed itself. The relay's commit waits for the disk and the
+synchronous standby, and comes after the application's commit in the WAL. So the application's
+commit is durable by then, even if it was asynchronous or its wait was cancelled.
 """
 
 from __future__ import annotations
@@ -38,8 +39,9 @@ from ciphermq.errors import StoreError
 # ruff: noqa: S608 - only constants are put into statements
 
 OUTBOX_LEASE: Final = 15.0  # limit
-"""How long after the active relay's last sign of life another takes over, in PostgreSQL. A relay
-that ends in order hands over at once."""
+"""How long after the active relay's last sign of life another relay takes over, in PostgreSQL. A
+relay that shuts down cleanly hands over at once.
+"""
 
 T = TypeVar("T")
 
@@ -161,8 +163,10 @@ EXECUTE 'CREATE TABLE ' || (SELECT relnamespace::regnamespace::text FROM pg_cata
     body bytea NOT NULL,
     UNIQUE (id, route)
 )'; END IF; END $retained$"""
-"""``CREATE TABLE IF NOT EXISTS`` would need the right to create even when it does nothing, and
-would use the first schema of the search path, where the other tables may not be."""
+"""Creates the table of retained payloads if it is missing. ``CREATE TABLE IF NOT EXISTS`` would
+need the CREATE right even when it does nothing. It would also use the first schema of the search
+path, although the other tables may be in a later schema.
+"""
 
 _KEPT: Final = f"""DO $kept$ DECLARE beside regnamespace = (SELECT relnamespace
     FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
@@ -191,8 +195,10 @@ EXECUTE 'CREATE INDEX ciphermq_outbox_kept_by_key ON ' || beside
 EXECUTE 'CREATE TABLE ' || beside
     || '.ciphermq_outbox_kept_key (id bytea PRIMARY KEY, sealed bytea NOT NULL)';
 END IF; END $kept$"""
-"""A service calls `create_tables` at each start, also as a role that may create nothing. Only
-`keep_payloads` and rejected messages need these tables, so such a role goes on without them."""
+"""Creates the tables of kept payloads, if this role may. A service calls `create_tables` at each
+start, even with a role that may create nothing. Only `keep_payloads` and rejected messages need
+these tables, so such a role continues without them.
+"""
 
 _ORDER: Final = f"""DO $order$ DECLARE beside regnamespace = (SELECT relnamespace
     FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
@@ -213,7 +219,7 @@ EXECUTE 'CREATE INDEX ciphermq_outbox_order_by_route ON ' || beside
 EXECUTE 'CREATE INDEX ciphermq_outbox_order_open ON ' || beside
     || '.ciphermq_outbox_order (digest, place) WHERE state = 1';
 END IF; END $order$"""
-"""Only messages with a key need this table."""
+"""Creates the order table, if this role may. Only messages with a key need it."""
 
 _REJECTED: Final = f"""DO $rejected$ DECLARE beside regnamespace = (SELECT relnamespace
     FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
@@ -233,8 +239,10 @@ END IF; END $rejected$"""
 
 
 class _OutboxTableSet(TableSet):
-    """Adds the tables of `failed_payloads`, `kept_payloads`, `key_order` and `rejected_messages`,
-    without a version: an older release refuses a higher one."""
+    """The Outbox's tables, including those of `failed_payloads`, `kept_payloads`, `key_order` and
+    `rejected_messages`. Adding these doesn't raise the version, which an older release would
+    refuse.
+    """
 
     def _statements(self, since: int) -> Iterator[str]:
         yield from super()._statements(since)
@@ -245,15 +253,17 @@ class _OutboxTableSet(TableSet):
 
 
 TABLES: Final = _OutboxTableSet("outbox", (_FIRST,), failure=StoreError)
-"""`relay_operations` explains the columns. Each table has a primary key, which logical
-replication needs. Ciphertext doesn't compress, so PostgreSQL need not try."""
+"""The Outbox's tables, whose columns `relay_operations` explains. Each table has a primary key,
+which logical replication needs. ``STORAGE EXTERNAL`` keeps PostgreSQL from trying to compress
+ciphertext.
+"""
 
 _NOW_MS: Final = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 _SERVER: Final = (
     "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
     " + pg_relation_filenode('ciphermq_outbox_waiting')::bigint"
 )
-"""Changes with a restart, with a failover, and with a dump that is restored in place."""
+"""An SQL expression that changes after a restart, a failover, or the restore of a dump in place."""
 
 
 def _longest_pause() -> float:
@@ -261,7 +271,7 @@ def _longest_pause() -> float:
 
 
 class PostgresRelayDatabase:
-    """An `base.RelayDatabase`."""
+    """A relay's connection to an Outbox in PostgreSQL. It implements `store.RelayDatabase`."""
 
     def __init__(self, connection: OwnConnection) -> None:
         self.place = connection.place
@@ -276,15 +286,16 @@ class PostgresRelayDatabase:
         self._snapshots = SnapshotCheck(connection)
 
     def open(self) -> None:
-        """Nothing to do: the first operation connects, and checks the tables."""
+        """Do nothing, because the first operation connects and checks the tables."""
 
     def acquire(self) -> bool:
         self._connection.reserve()
         self.active = self.deposed = False
         if self._sleep_lock.is_held:
             self._connection.read(self._sleep_lock.release())
-        # The last condition: after a failover, a time far ahead is that of another clock. The row
-        # is inserted if a tool has emptied the tables, as Django's tests do.
+        # The lease is also taken if it expires implausibly late, because after a failover that time
+        # may come from another server's clock. The row is inserted if a tool has emptied the
+        # tables, as Django's tests do.
         rows = self._connection.run(
             query(
                 "INSERT INTO ciphermq_outbox_relay AS r (holder, until_ms)"
@@ -308,7 +319,7 @@ class PostgresRelayDatabase:
         self._sleep_lock.listen(self._channel, wake)
 
     async def prepare_sleep(self, has_rows: str) -> float:
-        with suppress(StoreError):  # the next poll meets the same failure
+        with suppress(StoreError):  # the next poll will hit the same error
             if await self._sleep_lock.acquire(has_rows):
                 return _longest_pause()
         return 0
@@ -324,7 +335,8 @@ class PostgresRelayDatabase:
             self.write(together())
 
     def may_be_restored(self) -> Operation[bool]:
-        # A copy of the database on the same server keeps its tables' file numbers.
+        # A copy of the database on the same server keeps its tables' file numbers, so the
+        # database's oid is needed to tell the copy from the original.
         ((database,),) = yield Sql(
             "SELECT oid::bigint FROM pg_catalog.pg_database WHERE datname = current_database()"
         )
@@ -334,7 +346,7 @@ class PostgresRelayDatabase:
         return True
 
     def check_route(self, number: int, route: Route) -> None:
-        """Nothing to do: a route's number is a digest of its names."""
+        """Do nothing: a route's number is a hash of its names, so a restore can't reassign it."""
 
     def read(self, operation: Operation[T]) -> T:
         self.deposed = False
@@ -345,7 +357,7 @@ class PostgresRelayDatabase:
         try:
             result = self._connection.run(self._fenced(operation))
         except StoreError:
-            self.active = False  # the commit may have happened
+            self.active = False  # the commit's outcome is unknown
             raise
         self._fence += 1
         self._renewed_at = clock.source.monotonic()
@@ -367,7 +379,7 @@ class PostgresRelayDatabase:
         return (yield from operation)
 
     def wipe_log(self) -> bool:
-        """Nothing to do: the log has no plaintext."""
+        """Do nothing, because PostgreSQL's log contains no plaintext of messages."""
         return True
 
     def close(self) -> None:

@@ -1,14 +1,15 @@
-"""Lets a relay sleep on PostgreSQL, and every commit of a message wake it.
+"""Lets a relay sleep on PostgreSQL, and makes every commit of a message wake it.
 
-Transactions that notify commit one at a time, so they notify only while the relay sleeps. An
-advisory lock, one for each Outbox, tells them so. Each side only tries for it, and never waits::
+Transactions that notify commit one at a time, which is slow. So senders notify only while the relay
+sleeps. They learn that from an advisory lock, of which each Outbox has one. Both sides only try to
+take the lock, and never wait for it::
 
     a sender    tries for the lock, shared, until its transaction ends. If refused, it notifies
     the relay   listens, tries for the lock exclusively, looks once more, and sleeps.
                 If refused, it polls. It releases the lock at the first notification
 
-No commit is missed. A transaction that got the lock has ended before the relay gets it, so the
-relay's last look sees its rows. Any other transaction notifies.
+No commit is missed. A transaction that got the lock has ended before the relay gets the lock, so
+the relay's last query sees that transaction's rows. Every other transaction notifies.
 """
 
 from __future__ import annotations
@@ -27,19 +28,24 @@ OUTBOX_FROZEN_SESSION: Final = 15.0  # limit
 then every commit of a message notifies."""
 
 _OUTBOX: Final = "'ciphermq_outbox_waiting'::regclass::oid"
-"""A database has one set of channels and locks, and may have an Outbox in each schema."""
+"""Identifies this Outbox in channel names and locks. Those are shared by the whole database, which
+may have an Outbox in each schema.
+"""
 
 CHANNEL: Final = f"'ciphermq_outbox_' || {_OUTBOX}"
 
 _LOCK: Final = f"{int.from_bytes(b'CMQw')}, {_OUTBOX}::int"
 
 _QUEUE_HAS_SPACE: Final = "pg_notification_queue_usage() < 0.25"
-"""A listener that doesn't read lets PostgreSQL's queue grow, and a full queue fails each commit
-that notifies."""
+"""Whether there is space for a notification. A listener that doesn't read lets PostgreSQL's
+notification queue grow, and a full queue makes each notifying commit fail.
+"""
 
 _CAN_WAIT: Final = "current_setting('lock_timeout')::interval NOT BETWEEN '1ms' AND '999ms'"
-"""A commit that notifies waits for the others that do, and fails at its `lock_timeout`. A longer
-timeout expires only if commits hang, which is too rare to delay each message by up to a second."""
+"""Whether this session's `lock_timeout` is long enough to notify. A notifying commit waits for
+other notifying commits, and fails at its `lock_timeout`. A timeout of a second or more expires only
+if commits hang. That is too rare to justify delaying each message by up to a second.
+"""
 
 _WAKE: Final = (
     f"CASE WHEN pg_try_advisory_xact_lock_shared({_LOCK}) THEN NULL"
@@ -56,32 +62,36 @@ _HAS_RIGHTS: Final = " AND ".join(
         "pg_notify(text, text)",
     )
 )
-"""A hardened database revokes these rights. A statement needs them even for a branch not taken."""
+"""Whether this role may call the functions that waking needs. A hardened database revokes these
+rights, and a statement needs them even for a branch that is not taken.
+"""
 
 _IS_LISTENING: Final = f"{CHANNEL} IN (SELECT pg_listening_channels())"
-"""A connection can be replaced between any two statements."""
+"""Whether this session listens. The connection can be replaced between any two statements."""
 
 _SET_UP: Final = (
     "SELECT set_config(name, $1::text, false)"  # noqa: S608
-    # A server that is blocked in sending notifications heeds only the second timeout.
+    # While the server is blocked sending notifications, only `tcp_user_timeout` applies.
     " FROM unnest(ARRAY['idle_session_timeout', 'tcp_user_timeout']) AS name"
     f" WHERE current_setting(name, true) IS NOT NULL AND {_IS_LISTENING} AND {_HAS_RIGHTS}"
-    # A transaction that has notified can't be prepared.
+    # A transaction that has notified can't be prepared for two-phase commit.
     " AND current_setting('max_prepared_transactions') = '0'"
-    # Senders are likely to have the same timeout: see `_CAN_WAIT`.
+    # Senders probably have the same `lock_timeout`, and might not notify: see `_CAN_WAIT`.
     " AND current_setting('lock_timeout') = '0'"
 )
-"""Returns no row if the relay must not sleep on this connection."""
+"""Sets the session's timeouts. It returns no row if the relay must not sleep on this connection."""
 
 
 class RelayWaker:
-    """A sender's side. Threads may share it."""
+    """Lets a sender's commit wake a sleeping relay. Threads may share this object."""
 
     def __init__(self) -> None:
         self._expression = ""
 
     def expression(self) -> Operation[str]:
-        """SQL that makes its transaction's commit wake the relay. Only the first call queries."""
+        """Return SQL that makes its transaction's commit wake the relay. Only the first call
+        queries.
+        """
         if not self._expression:
             ((has_rights,),) = yield Sql(f"SELECT {_HAS_RIGHTS}")
             self._expression = _WAKE if has_rights else "NULL"
@@ -89,14 +99,17 @@ class RelayWaker:
 
 
 class SleepLock:
-    """The relay's side. Its state changes only in the connection's thread."""
+    """The lock that a relay holds while it sleeps. Its state changes only in the connection's
+    thread.
+    """
 
     def __init__(self, connection: OwnConnection) -> None:
         self.is_held = False
         self._connection = connection
         self._wake: Callable[[], None] = lambda: None
         self._is_allowed: bool | None = None
-        """The result of `_SET_UP` on the present connection."""
+        """Whether `_SET_UP` allows sleeping on the current connection, or None before it has
+        run."""
         self._retry_at = -math.inf
         self._backoff = polling.OUTBOX_BUSY_POLL
 
@@ -106,7 +119,9 @@ class SleepLock:
         self._connection.listen(channel, self._notified, self._disconnected)
 
     async def acquire(self, has_rows: str) -> bool:
-        """Try for the lock, unless the condition `has_rows` holds. Returns whether it is held."""
+        """Try to take the lock, unless the SQL condition `has_rows` holds. Return whether it is
+        held.
+        """
         is_possible = self._connection.is_listening and self._is_allowed is not False
         if is_possible and not self.is_held and clock.source.monotonic() >= self._retry_at:
             await self._connection.read_async(self._acquire(has_rows))
@@ -125,7 +140,8 @@ class SleepLock:
                 self._is_allowed = bool(allowed)
         if not self._is_allowed:
             return
-        # Rows that can't be sent yet need polls, and busy senders behind them must not notify.
+        # Don't sleep while there are rows that can't be sent yet. They need polls, and holding the
+        # lock would make busy senders notify in vain.
         ((self.is_held,),) = yield Sql(
             f"SELECT CASE WHEN {_IS_LISTENING} AND {_QUEUE_HAS_SPACE} AND NOT ({has_rows})"
             f" THEN pg_try_advisory_lock({_LOCK}) ELSE false END"
@@ -135,12 +151,12 @@ class SleepLock:
             self._backoff = min(2 * self._backoff, polling.OUTBOX_SLEEP)
             return
         self._backoff = polling.OUTBOX_BUSY_POLL
-        # The snapshot of the statement above is older than the lock.
+        # The previous statement took its snapshot before the lock, so check for rows once more.
         if (yield Sql(f"SELECT WHERE {has_rows}")):
             self._notified()
 
     def _notified(self) -> None:
-        # The release is not left to the relay, whose event loop the application may be blocking.
+        # Release the lock in this thread, because the application may be blocking the relay's loop.
         if self.is_held:
             self.is_held = False
             self._connection.read_soon(_unlock())

@@ -1,7 +1,8 @@
-"""Chooses the copies that ``ciphermq outbox cancel`` gives up.
+"""Chooses the message copies that ``ciphermq outbox cancel`` cancels.
 
-With receipts, each inbox and each subscriber has a row of its own, under the message's one id. The
-receivers of any other row share it, and it is authenticated with their names: none can be removed.
+With receipts, each inbox and each subscriber has its own row, and all these copies have the same
+message id. In any other row, the receivers share one copy. That row is authenticated together with
+their names, so a single receiver can't be removed from it.
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ class Cancellation:
         self.already_sent = 0
         self._by_route: Counter[int] = Counter()
         self.sent_copies: list[SentCopy] = []
-        """The cancelled copies that were rejected, and those that were named and only sent."""
+        """The cancelled copies that may be dead letters: those that were rejected, and those that
+        were named by id and were sent without getting a receipt.
+        """
         self._store = store
         self._write = store.bulk_writer()
         self._to = to
@@ -57,16 +60,16 @@ class Cancellation:
             raise outcomes.no_message_for(to, known)
 
     def by_receiver(self) -> dict[str, int]:
-        """How many messages each receiver has lost."""
+        """Return how many messages were cancelled for each receiver."""
         lost: Counter[str] = Counter()
         for route, names in self._store.read(_receivers()).items():
             lost.update(dict.fromkeys(names, self._by_route[route]))
         return {name: count for name, count in sorted(lost.items()) if count}
 
     def cancel(self, message_ids: Iterable[str], *, with_held: bool) -> int:
-        """Cancel these messages, and return how many of them were there.
+        """Cancel these messages, and return how many of them were in the Outbox.
 
-        Raises `UsageError`, before any change, if the receiver shares one with another.
+        Raises `UsageError`, before any change, if the receiver shares a copy with another receiver.
         """
         named = outcomes.by_row(message_ids)
         held: dict[bytes, Bitmap] = {}
@@ -87,13 +90,17 @@ class Cancellation:
         return self._cancel(ordered | named)
 
     def cancel_all(self) -> tuple[set[str], bool]:
-        """Cancel all copies that are the receiver's own. Returns the other receivers of those that
-        stay because they are shared, and whether some stay because they have no ids."""
+        """Cancel all copies that the receiver doesn't share with others.
+
+        Returns the other receivers of the shared copies, which stay, and whether some copies stay
+        because they have no ids.
+        """
         found = self._store.read(_copies_by_route(self._routes))
         own = [row for row in found if row[0] is not None and row[1] in self._own]
         asked = dict.fromkeys(_held_first(own), 0)
         for base, _, bits, *_ in own:
-            asked[base] |= int.from_bytes(bits, "little") or 1  # a hold has no bits
+            # A hold has no bitmap, and stands for one message.
+            asked[base] |= int.from_bytes(bits, "little") or 1
         self._note_sent_copies(asked, {})
         self._cancel(asked)
         others = {name for row in found for name in self._receivers[row[1]] if name != self._to}
@@ -102,7 +109,7 @@ class Cancellation:
     def _note_sent_copies(
         self, asked: Mapping[bytes, Bitmap], named: Mapping[bytes, Bitmap]
     ) -> None:
-        """Find `sent_copies`, before the cancellation deletes their rows."""
+        """Fill `sent_copies`. This must run before the cancellation deletes the copies' rows."""
         rejections = self._store.read(rejected_messages.find(list(asked)))
         copies = [(*row, False) for row in self._store.read(_sent_copies(list(named)))]
         copies += [(each.base, each.route, each.bits, True) for each in rejections]
@@ -129,7 +136,9 @@ class Cancellation:
 
 
 def _held_first(copies: Iterable[tuple[Any, ...]]) -> list[bytes]:
-    """The ids, each key's last first: a cancelled head would release the message behind it."""
+    """Return the ids with each key's last message first, because cancelling a key's head would
+    release the message behind it.
+    """
     return [row[0] for row in sorted(copies, key=lambda row: row[3:], reverse=True)]
 
 
@@ -139,7 +148,9 @@ def _receivers() -> Operation[dict[int, list[str]]]:
 
 
 def _queues() -> Operation[dict[int, list[tuple[str, tuple[str, ...]]]]]:
-    """Return each route's queues with their receivers. Only the broker knows an exchange's."""
+    """Return each route's queues with their receivers. Routes through an exchange are left out,
+    because only the broker knows their queues.
+    """
     rows = yield Sql(
         "SELECT id, receivers, routing_key FROM ciphermq_outbox_route WHERE exchange = ''"
     )
@@ -163,7 +174,7 @@ def _sent_copies(bases: Sequence[bytes]) -> Operation[list[tuple[bytes, int, Bit
             f" AND (code = '{NoReceipt.code}' OR {key_holds.IS_ALONE})",
             some,
         )
-    # A hold has no bits.
+    # A hold has no bitmap, and stands for one message.
     return [(base, route, int.from_bytes(bits, "little") or 1) for base, route, bits in found]
 
 

@@ -18,8 +18,10 @@ _FAILED_UNTIL: Final = f"at_ms <= $1::bigint AND {key_holds.IS_FAILURE}"
 def forget_failed(
     store: OutboxStore[Any], until_ms: int, *, keep_retryable: bool = False
 ) -> tuple[int, int]:
-    """See `Outbox.forget_failed`. Returns how many messages were removed, and how many stay
-    because of `keep_retryable`."""
+    """Remove failed entries, as `Outbox.forget_failed` describes.
+
+    Returns how many messages were removed, and how many stay because of `keep_retryable`.
+    """
     entries = f"SELECT seq FROM ciphermq_outbox_failed WHERE {_FAILED_UNTIL} ORDER BY seq"
     seqs = [seq for (seq,) in store.read(query(entries, until_ms))]
     stays = store.read(failed_payloads.retryable(store.now_ms())) if keep_retryable else "1 = 0"
@@ -31,7 +33,7 @@ def forget_failed(
 
 def _forget(seqs: list[int], until_ms: int, stays: str) -> Operation[tuple[int, int]]:
     yield Sql(LOCK)
-    # The entry of a revoked reader may have got a later time since it was read.
+    # Check the time again: a revoked reader's entry may have got a later time since it was read.
     chosen = f"seq IN ({numbers(seqs)}) AND {_FAILED_UNTIL}"
     those = f"FROM ciphermq_outbox_failed AS f WHERE {chosen}"
     ((total, staying),) = yield Sql(
@@ -48,6 +50,7 @@ def _forget(seqs: list[int], until_ms: int, stays: str) -> Operation[tuple[int, 
 
 
 def _release_leftovers() -> Operation[None]:
-    """Delete the payloads whose entries a process of 2.0.0b2 has removed."""
+    """Delete the payloads that a process of 2.0.0b2 has left behind when it removed their
+    entries."""
     yield Sql(LOCK)
     yield from failed_payloads.release()

@@ -1,7 +1,7 @@
-"""Finds the messages that a restored receiver may have lost, and has them sent again.
+"""Finds the messages that a restored receiver may have lost, and resends them.
 
-The stored receipts say which messages the receiver has called done, and `kept_payloads` has their
-rows. Both may be many, so each statement reads or writes only some.
+The stored receipts say which messages the receiver has reported as done, and `kept_payloads` has
+their rows. There may be very many of both, so each statement reads or writes only a page.
 """
 
 from __future__ import annotations
@@ -26,17 +26,19 @@ from ciphermq.protocol.receipt import parse as parse_receipt
 
 _READ_TOGETHER: Final = 2000
 _RESENT_TOGETHER: Final = 100
-"""Rows in one transaction, for which the relay waits, and in SQLite the application too."""
+"""How many rows one transaction puts back. The relay waits for that transaction, and in SQLite so
+does the application.
+"""
 _END_OF_TIME: Final = 1 << 62
 
 _Done = defaultdict[tuple[bytes, str], Bitmap]
-"""Messages by their row's id and their queue."""
+"""Bitmaps of done messages, by row id and queue."""
 
 Perform = Callable[[Operation[Any]], Any]
 
 
 class ResentMessages(msgspec.Struct, frozen=True):
-    """What `Outbox.resend` has done with the messages that a receiver had called done.
+    """What `Outbox.resend` has done with the messages that a receiver had reported as done.
 
     Attributes:
         messages: How many wait to be sent again.
@@ -57,7 +59,7 @@ class ResentMessages(msgspec.Struct, frozen=True):
 
 
 class _KeptRow(NamedTuple):
-    """Sorts by age: an id begins with its time."""
+    """A kept row to resend. These tuples sort by age, because `added_at` is the time in the id."""
 
     added_at: bytes
     added: int
@@ -68,9 +70,10 @@ class _KeptRow(NamedTuple):
 
 
 def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -> ResentMessages:
-    """See `Outbox.resend`. Each call of `write` is one transaction."""
+    """Resend lost messages, as `Outbox.resend` describes. Each `write` is one transaction."""
     done: _Done = defaultdict(int)
-    # First, so that no "done" from before the restore is stored behind those that are read below.
+    # Distrust older receipts before reading the stored ones. Otherwise the relay could store a
+    # "done" from before the restore after the search below, and its message would not be resent.
     latest_ms, owed, send_again = write(_begin(to, since_ms, now_ms))
     if (resumed_ms := read(_unfinished_before(to, since_ms))) is not None:
         since_ms = resumed_ms
@@ -91,8 +94,9 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
         resent, owed = resent + count, max(0, owed - waited)
     write(_finish(to, since_ms))
     if send_again is not None:
-        # In this order, the call that finishes last finds all staged rows, and `incomplete` covers
-        # every unfinished call that has staged one of them.
+        # Several calls may run at once. Read the staged rows before the unfinished calls: then the
+        # call that finishes last finds all staged rows, and `incomplete` covers every unfinished
+        # call that has staged one of them.
         found = read(key_order.find_staged(read(_routes_to(to))))
         incomplete = read(_incomplete_routes())
         for entries in key_order.pages([each for each in found if each[1] not in incomplete]):
@@ -106,8 +110,11 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
 def _transactions(
     rows: Sequence[_KeptRow], digests: Mapping[key_order.Entry, bytes]
 ) -> Iterator[tuple[list[_KeptRow], bool]]:
-    """Divide rows among transactions, and say whether they are to be staged. A key's rows share one
-    transaction or are staged, or the key could go on without some."""
+    """Divide rows among transactions, and yield each group with whether it must be staged.
+
+    A key's rows either share one transaction or are staged. Otherwise the key could continue before
+    all its rows are back.
+    """
     by_key: defaultdict[object, list[_KeptRow]] = defaultdict(list)
     for row in rows:
         by_key[digests.get((row.base, row.route), row.seq)].append(row)
@@ -131,7 +138,9 @@ def _locked(write: Sql) -> Operation[None]:
 
 
 def _begin(to: str, since_ms: int, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
-    """Store the time with the first write, since the search for lost messages may be long."""
+    """Distrust earlier receipts, and store `since_ms` in the same transaction, because the search
+    for lost messages may take long and be interrupted.
+    """
     found = yield from _distrust_earlier_receipts(to, now_ms)
     yield from _note_unfinished(to, since_ms)
     return found
@@ -143,7 +152,7 @@ def _note_unfinished(to: str, since_ms: int) -> Operation[None]:
 
 
 def _unfinished_before(to: str, since_ms: int) -> Operation[int | None]:
-    """The `since_ms` of an unfinished call, if it is before this one."""
+    """Return the `since_ms` of an unfinished `resend` if it is earlier than ours, or else None."""
     stored_ms = yield from marks.read(marks.RESENDING_SINCE + to)
     return stored_ms if stored_ms is not None and stored_ms < since_ms else None
 
@@ -159,7 +168,7 @@ def unfinished() -> Operation[dict[str, int]]:
 
 
 def _finish(to: str, since_ms: int) -> Operation[None]:
-    """Note that all rows since this time are back."""
+    """Record that all rows since `since_ms` have been put back."""
     yield Sql(LOCK)
     stored_ms = yield from marks.read(marks.RESENDING_SINCE + to)
     if stored_ms is not None and stored_ms >= since_ms:
@@ -167,8 +176,9 @@ def _finish(to: str, since_ms: int) -> Operation[None]:
 
 
 def _incomplete_routes() -> Operation[set[int]]:
-    """The routes in which another call has more to put back: one that began meanwhile, or one for
-    another reader of a shared queue."""
+    """Return the routes in which another `resend` still has rows to put back. That call may have
+    begun in the meantime, or may be for another reader of a shared queue.
+    """
     routes: set[int] = set()
     for name in (yield from unfinished()):
         routes.update((yield from _routes_to(name)))
@@ -188,19 +198,22 @@ def _routes_to(to: str) -> Operation[list[int]]:
 
 
 def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
-    """Let only a receipt for a later batch settle a message of `to`, and have those sent again that
-    await one. Returns a time after all batches and receipts so far, how many await one, and the
-    write that sends those with a key again, once their keys' lost messages are before them.
+    """Stop accepting receipts from `to` for earlier batches, and resend the messages that await
+    one.
 
-    That time comes from the tables, so it is by the relay's clock, like a receipt's `reached_ms`.
+    Returns a time after all batches and receipts so far, the number of messages that await a
+    receipt, and the statement that resends those of them that have a key. The caller runs that
+    statement once the keys' lost messages are back in front.
+
+    The time comes from the tables, so it is by the relay's clock, like a receipt's `reached_ms`.
     """
     yield Sql(LOCK)
     routes = yield from _routes_to(to)
     owed = f"route IN ({numbers(routes)}) AND receipts > 0"
     (times,) = yield Sql(
         "SELECT max(sent_ms), (SELECT max(at_ms) FROM ciphermq_outbox_outcome),"
-        " (SELECT max(at_ms) FROM ciphermq_outbox_failed)"  # a late receipt settles those too
-        # The `sent_ms` of a delayed message is when it is due.
+        " (SELECT max(at_ms) FROM ciphermq_outbox_failed)"  # a late receipt can settle these
+        # Leave out delayed messages that are not due, because their `sent_ms` is in the future.
         f" FROM ciphermq_outbox_waiting WHERE {owed} AND due_ms <= $1::bigint",
         now_ms,
     )
@@ -222,7 +235,10 @@ def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int
 
 
 def _add_done(done: _Done, to: str, since_ms: int) -> Operation[int]:
-    """Add the next messages that `to` has called done. Returns the time at which to go on."""
+    """Add to `done` the next page of messages that `to` has reported as done.
+
+    Returns the time at which the following page begins.
+    """
     ends = yield Sql(
         "SELECT at_ms FROM ciphermq_outbox_outcome WHERE at_ms >= $1::bigint"
         f" ORDER BY at_ms LIMIT 1 OFFSET {_READ_TOGETHER}",
@@ -251,7 +267,8 @@ def _add_done(done: _Done, to: str, since_ms: int) -> Operation[int]:
 def _add_kept(
     rows: list[_KeptRow], bases: list[bytes], done: _Done, to: str, now_ms: int
 ) -> Operation[int]:
-    """Add the rows with these ids that went to `to`. Returns how many messages have expired."""
+    """Append the kept rows with these ids that went to `to`. Return how many messages have
+    expired."""
     found = yield Sql(
         "SELECT DISTINCT k.seq, added, k.id, route, expires_ms, receivers, routing_key"
         f" FROM {kept_payloads.TABLE} k JOIN ciphermq_outbox_route r ON r.id = k.route"
@@ -271,15 +288,18 @@ def _add_kept(
 def _restore(
     rows: Sequence[_KeptRow], to: str, since_ms: int, now_ms: int, *, staged: bool
 ) -> Operation[tuple[int, int]]:
-    """Make these rows wait. Returns how many of their messages do, and how many did before."""
+    """Put these kept rows back for sending.
+
+    Returns how many of their messages are now waiting, and how many of those were waiting already.
+    """
     yield Sql(LOCK)
-    yield from _note_unfinished(to, since_ms)  # another call may have finished meanwhile
+    yield from _note_unfinished(to, since_ms)  # another call may have deleted the mark
     yield from kept_payloads.restore_keys(now_ms)
     found = yield Sql(
         "SELECT id, route, unsettled FROM ciphermq_outbox_waiting WHERE id = ANY ($1::bytea[])",
         [row.base for row in rows],
     )
-    # After an earlier `resend`, these wait already.
+    # Some of the messages may be waiting already, after an earlier `resend`.
     waiting: defaultdict[tuple[bytes, int], Bitmap] = defaultdict(int)
     for base, route, unsettled in found:
         waiting[base, route] |= int.from_bytes(unsettled, "little")

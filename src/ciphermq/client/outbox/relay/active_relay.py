@@ -1,6 +1,6 @@
-"""What a relay knows and does while it is the active one: it seals rows, commits and sends them.
+"""The state and the work of the active relay, which seals rows, commits them and sends them.
 
-All of this state was read from the tables under one lease, and is dropped with that lease.
+All of this state is read from the tables under one lease, and is dropped with that lease.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ from ciphermq.protocol.numbering import Numbering, Run
 from ciphermq.protocol.v1_format import is_v1
 
 OUTBOX_UPKEEP: Final = 3600.0  # limit
-"""How often a relay looks for rows under a former key, and for batches to seal again."""
+"""How often a relay looks for rows under a former key, and for batches that it must seal again."""
 
 
 P = ParamSpec("P")
@@ -68,11 +68,13 @@ T = TypeVar("T")
 _log = get_logger("client")
 
 _UNSEALABLE: Final = (BatchError, RowForged)
-"""Errors of rows that can never be sealed. No refusal is among them: until then the broker was only
-asked for keys and the receipts' queue, and its answer must not cost a message."""
+"""Errors that mean that rows can never be sealed. The broker's refusals are not among them: before
+sealing, the broker is only asked for keys and for the receipt queue, and its answer to that must
+not fail a message.
+"""
 
 _PERMANENT_ERRORS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, *_UNSEALABLE)
-"""Errors that no retry can fix: the batch is too old, expired, or has the id of another."""
+"""Errors that no retry can fix: the batch is too old, has expired, or has another batch's id."""
 
 _ROUNDS_WITHOUT_RETRIES: Final = 16
 _EXPIRE_INTERVAL: Final = 1.0
@@ -83,7 +85,7 @@ _EXPIRED_HELD: Final = (
 )
 
 _BATCHES_PER_COMMIT: Final = 8
-"""Every commit costs one disk sync, whatever its size."""
+"""How many batches may share a commit. Every commit costs one disk sync, whatever its size."""
 
 
 class InThread(Protocol):
@@ -93,7 +95,7 @@ class InThread(Protocol):
 
 
 class RelayParts(NamedTuple):
-    """What a relay has for its whole life."""
+    """The objects and settings that a relay keeps for its whole life, across leases."""
 
     publisher: OrderedPublisher
     sealer: Sealer
@@ -108,11 +110,12 @@ class RelayParts(NamedTuple):
     wake: Callable[[], None]
     """Starts the next round without a pause."""
     confirmed: Callable[[int], None]
-    """Is told the number of messages in each confirmed batch."""
+    """Called with the number of messages in each confirmed batch."""
 
 
 class ActiveRelay:
-    """Goes on where the last active relay has stopped."""
+    """The relay that holds the Outbox's lease. It starts from what the previous holder
+    committed."""
 
     def __init__(self, parts: RelayParts, state: RelayState) -> None:
         self.error: CipherMQError | None = None
@@ -140,15 +143,18 @@ class ActiveRelay:
         self._confirmed: list[SealedRow] = []
         self._failed: list[FailedBatch] = []
         self._upkeep: tuple[float, object] = 0.0, None
-        """When the next one is due, and the identity's keys at the last."""
+        """When the next upkeep is due, and the keys that the identity had at the previous
+        upkeep."""
         self._outdated_kept: deque[tuple[bytes, int]] = deque()
-        """Former data keys with kept rows, each with the last `seq` that was encrypted anew."""
+        """Former data keys that still have kept rows, each with the last `seq` that was
+        re-encrypted.
+        """
         self._latest_ms = now_ms()
         self._times_checked = False
         self._rounds_behind = 0
         self._expire_at = 0.0
         self._written_at: float | None = None
-        """The time of the last commit, until the database's log is wiped."""
+        """The time of the last commit, or None if the database's log has been wiped since."""
         for row in state.sealed:
             self._unsent[row.route].append(row)
         if parts.policy is not None or state.awaits_receipts:
@@ -156,12 +162,13 @@ class ActiveRelay:
 
     @property
     def refusal(self) -> Refused | None:
-        """See `Relay.refusal`."""
+        """The broker's temporary refusal, if any. See `Relay.refusal`."""
         refusals = map(self._parts.publisher.refusal, self._streams.values())
         return next((refusal for refusal in refusals if refusal is not None), None)
 
     def timeout_error(self, reason: str) -> CipherMQError:
-        """The error for a wait that has ended with `reason`, with its likely cause."""
+        """Return the error for a wait that has timed out, with the likely cause added to
+        `reason`."""
         if self.paused.errors:
             return WaitTimeout(f"{reason}: {next(iter(self.paused.errors.values()))}")
         connected = self._parts.client.context.connection.current is not None
@@ -173,7 +180,8 @@ class ActiveRelay:
     # --- ending ---------------------------------------------------------------------------------
 
     def awaits_confirms(self) -> bool:
-        """Abandon the batches that the broker refuses for now, and tell whether others are left."""
+        """Abandon the batches that the broker refuses for now. Return whether others are in
+        flight."""
         self._abandon(self._refused())
         return bool(self.in_flight)
 
@@ -191,16 +199,17 @@ class ActiveRelay:
     # --- a round --------------------------------------------------------------------------------
 
     async def work(self, *, awaited: bool) -> bool:
-        """Do what can be done now. Returns whether there was anything to send or to save.
+        """Do one round of work, and return whether there was anything to send or to save.
 
-        `awaited`: somebody waits for the tables to be empty, so results are saved at once.
+        If `awaited` is set, a caller is waiting for the tables to be empty, so results are saved at
+        once.
         """
         may_query = not self.polls.lingers(self._loop.time())
         if may_query and not self.closing:
             if await self.tracker.notice_loss():
                 self.paused.until.clear()
                 await self._review()
-                while self.tracker.is_reviewing:  # no route's new messages may go first
+                while self.tracker.is_reviewing:  # lost messages must go before new ones
                     await self._review()
             if self.tracker.awaited_by_keys:
                 await self.save_results()
@@ -210,7 +219,8 @@ class ActiveRelay:
         worked = await self._send_sealed()
         if may_query and not self.closing:
             if self.tracker.may_have_missed_loss:
-                # The publisher would send a new batch as it connects, ahead of the lost ones.
+                # Don't seal yet. The broker may have lost its data, and on connecting the publisher
+                # would send a new batch ahead of the lost batches.
                 await self._in_thread(self._rows.database.renew)
             elif self.polls.begin_query(self._loop.time()):
                 worked = await self._seal_waiting() or worked
@@ -230,8 +240,12 @@ class ActiveRelay:
         return not has_work and self.polls.is_idle(self._loop.time())
 
     async def _admit_retries(self) -> None:
-        """Let a few overdue and paused routes send again. Their rows are the oldest and go first,
-        so while routes wait for their turn, they would pile up ahead of every new message."""
+        """Let a few overdue and paused routes send again, unless the relay is behind.
+
+        Their rows are the oldest, and so are sent first. While other routes are still waiting for
+        their turn, retries are admitted only now and then, or they would pile up ahead of every new
+        message.
+        """
         if self._rows.is_behind and self._rounds_behind < _ROUNDS_WITHOUT_RETRIES:
             self._rounds_behind += 1
             return
@@ -241,15 +255,19 @@ class ActiveRelay:
         self.paused.resume(self._loop.time())
 
     async def _review(self) -> None:
-        if self.tracker.has_arrivals:  # their messages must not count as overdue
+        # Save the receipts first, or their messages would look overdue.
+        if self.tracker.has_arrivals:
             await self.save_results()
         for route, count, error in await self.tracker.review(self._is_held):
             self._fail(route, error, pause=False, messages=count)
         self.polls.expect_rows()  # the review may have marked rows for resending
 
     async def run_upkeep(self) -> bool:
-        """Make sure that no message depends on a key that may be deleted, or on a time from a wrong
-        clock. Returns whether the relay must begin again for that."""
+        """Make sure that no message depends on a key that may be deleted, or on a wrong clock's
+        time.
+
+        Returns whether the relay must drop this object and start again from the tables.
+        """
         self._latest_ms = max(self._latest_ms, now := now_ms())
         if self._latest_ms - now > limits.CLOCK_SKEW * 1000:
             return True  # the clock was set back
@@ -261,7 +279,7 @@ class ActiveRelay:
         if self._loop.time() < due and keys == self._upkeep[1]:
             return False
         reader = self._rows.reader
-        reader.skipped = {}  # they are logged again, unless they were cancelled
+        reader.skipped = {}  # so that any rows that are still skipped get logged again
         self.paused.errors.clear()
         confirmed_ms = self._parts.client.confirmed_now_ms()
         self._outdated_kept.clear()
@@ -280,9 +298,10 @@ class ActiveRelay:
         return any(row.is_stale for row in (*self.in_flight, *unsent))
 
     async def rewrite_kept(self) -> bool:
-        """Encrypt a few kept rows under a present key. Returns whether there were any.
+        """Re-encrypt a few kept rows under the current key, and return whether there was work to
+        do.
 
-        These are the messages of a week, so sending can't wait for all of them.
+        Kept rows may be a whole week's messages, so sending can't wait until all are re-encrypted.
         """
         if not self._outdated_kept:
             return False
@@ -305,13 +324,14 @@ class ActiveRelay:
             )
 
     async def _expire_held(self) -> None:
-        """End the time to live of rows that don't get as far as being sealed."""
+        """Fail the expired rows of blocked routes, which don't reach the expiry check at
+        sealing."""
         if self._loop.time() < self._expire_at:
             return
         self._expire_at = self._loop.time() + _EXPIRE_INTERVAL
         held = {*self.paused.until, *filter(self._is_held, {row.route for row in self.in_flight})}
         if held and self._parts.client.confirmed_now_ms():
-            await self.save_results()  # what has arrived must not expire
+            await self.save_results()  # a confirmed or answered message must not fail as expired
             error = BatchExpired(_EXPIRED_HELD)
             if count := await self._in_thread(self._rows.expire, held, error):
                 self._written_at = self._loop.time()
@@ -319,7 +339,7 @@ class ActiveRelay:
                 self._fail(None, error, pause=False, messages=count)
 
     async def wipe_log_after(self, seconds: float) -> None:
-        """Wipe the log once nothing has been written for that long: it takes two syncs."""
+        """Wipe the database's log after `seconds` without a write. A wipe costs two disk syncs."""
         if self._written_at is not None and self._written_at + seconds <= self._loop.time():
             wiped = await self._in_thread(self._rows.database.wipe_log)
             self._written_at = None if wiped else self._loop.time()
@@ -334,9 +354,10 @@ class ActiveRelay:
     async def _commit(
         self, sealed: Sequence[BatchToStore] = (), lost: Sequence[FailedRows] = ()
     ) -> list[SealedRow]:
-        """Commit these batches, with the confirms, refusals and receipts that have come.
+        """Commit these batches, together with the confirms, refusals and receipts that have
+        arrived.
 
-        Returns the new rows.
+        Returns the rows of the newly sealed batches.
         """
         confirmed, failed = self._confirmed.copy(), self._failed.copy()
         with self.tracker.saving() as receipts, self._readers.saving() as readers:
@@ -362,17 +383,19 @@ class ActiveRelay:
             while rows and self._capacity(route) > 0 and not self.closing:
                 first = rows[0]
                 data = await self._in_thread(self._rows.load, first.seq)
-                # The missing queue may never come, and a cancelled batch would wait for it.
+                # The route's queue is missing, and may never be declared. A batch whose messages
+                # were all cancelled must not wait for that queue forever.
                 refusal = self.paused.errors.get(route)
                 is_obsolete = isinstance(refusal, Unroutable) and await self._in_thread(
                     self._rows.is_obsolete, first
                 )
-                # An earlier batch may have been refused meanwhile, and goes first.
+                # An earlier batch may have been refused during the awaits, and must be sent first.
                 if rows[0] is not first or route in self.paused:
                     continue
                 if refusal is not None and is_obsolete:
                     self._failed.append(FailedBatch(rows.pop(0), refusal))
-                elif is_v1(data):  # the broker would take it in this client's name, unsigned
+                # The broker would accept an unsigned 1.x message in this client's name.
+                elif is_v1(data):
                     error = RowForged("a sealed batch was replaced in the database")
                     self._failed.append(FailedBatch(rows.pop(0), error))
                     self._fail(route, error, pause=False)
@@ -384,10 +407,10 @@ class ActiveRelay:
         return sent
 
     async def _query_waiting(self) -> list[WaitingMessages]:
-        """Read the rows to seal next, of the routes that have capacity for another batch."""
+        """Read the next rows to seal, from the routes that have capacity for another batch."""
         busy = (*(row.route for row in self.in_flight), *self.paused.until)
         capacity = {route: self._capacity(route) for route in busy}
-        # A batch that must be sent again goes before later ones.
+        # A route with unsent batches gets no new ones, which would overtake them.
         capacity |= {route: 0 for route, rows in self._unsent.items() if rows}
         waiting = await self._in_thread(
             self._rows.waiting, capacity, self._parts.window, _BATCHES_PER_COMMIT
@@ -428,7 +451,9 @@ class ActiveRelay:
         rows = await self._commit(sealed, lost)
         for row, sealing in zip(rows, sealed, strict=True):
             if row.route in self.paused or self._unsent.get(row.route):
-                self._unsent[row.route].append(row)  # an earlier one was refused meanwhile
+                # An earlier batch of this route was refused in the meantime, and must be sent
+                # first.
+                self._unsent[row.route].append(row)
             else:
                 self._send(row, sealing.data)
         count, caught_up = sum(len(each.rows) for each in waiting), self._has_caught_up(waiting)
@@ -441,13 +466,16 @@ class ActiveRelay:
         return True
 
     def _has_caught_up(self, taken: list[WaitingMessages]) -> bool:
-        """Whether no rows wait behind these, as far as the relay knows."""
+        """Return whether no rows are waiting behind `taken`, as far as the relay knows."""
         is_full = any(self._capacity(row.route) <= 0 for row in self.in_flight)
         ended = {each.route: each.is_last for each in taken}
         return all(ended.values()) and not (is_full or self._rows.is_behind)
 
     def _must_defer_error(self, waiting: WaitingMessages, sealed: list[BatchToStore]) -> bool:
-        """Whether these rows would pause their route before the rows ahead of them are through."""
+        """Return whether the error of these rows must wait until earlier batches are confirmed.
+
+        Raising the error now would pause the route, and so hold up those earlier batches.
+        """
         if waiting.error is None or isinstance(waiting.error, _UNSEALABLE):
             return False
         ahead = any(batch.waiting.route == waiting.route for batch in sealed)
@@ -458,12 +486,16 @@ class ActiveRelay:
         waiting: WaitingMessages,
         streams: dict[int, tuple[RouteStream, bool]],
     ) -> BatchToStore | None:
-        """Seal a batch; None if it must wait. `streams` has the routes' streams as the batches of
-        this commit leave them, and whether some of their numbers await a confirm."""
+        """Seal a batch, or return None if it must wait.
+
+        For each route, `streams` has the stream as the earlier batches of this commit leave it, and
+        whether some of the stream's numbers await a confirm. This method updates `streams`.
+        """
         if waiting.error is not None:
             raise waiting.error
         if 0 < waiting.expires_ms <= self._parts.client.confirmed_now_ms():
-            raise BatchExpired(_EXPIRED)  # before the key is fetched: there may be none
+            # Check this before fetching the receiver's key, which may not exist.
+            raise BatchExpired(_EXPIRED)
         if waiting.rows[0].receipts:
             await self.tracker.prepare()
         number, stream = waiting.route, None
@@ -473,8 +505,8 @@ class ActiveRelay:
                 confirmed = self._confirmed.copy()
                 streams[number] = await self._in_thread(self._rows.stream, number, confirmed)
             stream, unconfirmed = streams[number]
-            # Only a batch that names the earlier ones as confirmed lets a receiver notice their
-            # loss, and no later one may come for long.
+            # A receiver notices the loss of a batch only if a later batch names it as confirmed.
+            # This may be the last batch for a long time, so wait for the earlier confirms.
             if numbered and unconfirmed and waiting.is_last:
                 return None
         route = self._rows.routes[number]
@@ -484,7 +516,7 @@ class ActiveRelay:
         except BatchExpired:
             if self._parts.client.confirmed_now_ms():
                 raise
-            return None  # without a connection, the sealer has only this machine's clock
+            return None  # only this machine's clock says that the batch has expired
         if batch.stream is not None:
             streams[number] = batch.stream, numbered or streams[number][1]
         if len(keys) < len(route.to):
@@ -494,7 +526,7 @@ class ActiveRelay:
     # --- sent -----------------------------------------------------------------------------------
 
     def _capacity(self, route: int) -> int:
-        """How many batches of a route may be sent now."""
+        """Return how many more batches of a route may be sent now."""
         if route in self.paused:
             return 0
         return self._parts.window - self._stream(route).unconfirmed
@@ -514,7 +546,7 @@ class ActiveRelay:
         )
 
     def _done(self, row: SealedRow, error: BaseException | None) -> None:
-        """A batch is confirmed, refused or abandoned."""
+        """Handle the result of a batch that was confirmed, refused or abandoned."""
         if self.in_flight.pop(row, None) is None:
             return  # this relay has stopped being the active one
         self._parts.wake()
@@ -527,24 +559,24 @@ class ActiveRelay:
             self._failed.append(FailedBatch(row, error))
             self._fail(row.route, error, pause=False)
         elif isinstance(error, ConnectionLost):
-            if not self.closing:  # its client was closed, and the relay needs one
+            if not self.closing:  # the client was closed under the running relay
                 self.error = self.error or error
         elif isinstance(error, CipherMQError):
-            # It is sent again later, before the unsent ones of its route.
+            # Retry the batch later, ahead of the route's newer unsent batches.
             insort(self._unsent[row.route], row)
             if not isinstance(error, AfterRefusal):
                 self._fail(row.route, error)
                 self._abandon_later_batches(row)
 
     def _abandon_later_batches(self, row: SealedRow) -> None:
-        """A batch was refused, and waits: the later ones of its route must not overtake it."""
+        """Abandon the route's batches after the refused `row`, so that they don't overtake it."""
         stream = self._stream(row.route)
         for later, batch in list(self.in_flight.items()):
             if later.seq > row.seq and batch.stream is stream:
                 self._parts.publisher.abandon(batch, AfterRefusal("an earlier batch was refused"))
 
     def _refused(self) -> list[InFlightBatch]:
-        """Batches that the broker refuses for now, and that are not in flight again."""
+        """Return the batches that the broker refuses for now, except any that are being resent."""
         refused = set(filter(self._parts.publisher.refusal, self._streams.values()))
         return [
             batch for batch in self.in_flight.values() if not batch.sent and batch.stream in refused
@@ -561,7 +593,8 @@ class ActiveRelay:
             return
         database = self._rows.database
         waiting: set[int | None] = {*self.paused.until, *(row.route for row in self.in_flight)}
-        if self._parts.client.context.connection.current is None:  # then rows are not sealed
+        # Without a connection no rows are sealed, so a stall shows only in the waiting rows.
+        if self._parts.client.context.connection.current is None:
             has_rows = query(f"SELECT 1 WHERE {self._rows.keys.has_rows}")
             if await self._in_thread(database.read, has_rows):
                 waiting.add(None)
@@ -576,18 +609,20 @@ class ActiveRelay:
         return str(self._parts.publisher.timeout_error("a batch waits", self._stream(route)))
 
     def _is_held(self, route: int) -> bool:
-        """Whether a route's batches don't reach their queue now."""
+        """Return whether a route's batches are currently blocked on the way to their queue."""
         return bool(self._unsent.get(route) or self._parts.publisher.refusal(self._stream(route)))
 
     def _fail(
         self, route: int | None, error: CipherMQError, *, pause: bool = True, **more: int
     ) -> None:
-        """A batch of a route can't be sent: end with `error`, or continue if the relay retries
-        forever."""
+        """Log that messages of a route can't be sent, and with `pause`, pause the route.
+
+        Unless the relay retries forever, `error` also ends the relay.
+        """
         if not self._parts.retries_forever:
             self.error = self.error or error
         if pause and route is not None and not self.paused.pause(route, error, self._loop.time()):
-            return  # it was logged within the last hour
+            return  # this error was already logged since the last upkeep
         self._parts.wake()  # other routes may wait behind this one
         known = None if route is None else self._rows.routes.get(route)
         _log.warning(
@@ -603,7 +638,7 @@ class ActiveRelay:
 
 @contextmanager
 def _rewriting() -> Iterator[None]:
-    """Rows that can't be encrypted anew now are tried again at the next upkeep."""
+    """Log and suppress a failure to re-encrypt rows. The next upkeep tries those rows again."""
     try:
         yield
     except StoreError:
@@ -613,8 +648,10 @@ def _rewriting() -> Iterator[None]:
 
 
 def takes_numbers(sealer: Sealer, waiting: WaitingMessages) -> bool:
-    """Whether these rows get numbers now. An honest broker drops or holds messages that expire or
-    are delayed, so those get none."""
+    """Return whether these rows get sequence numbers now.
+
+    Messages with an expiry or a delay get none, because even an honest broker drops or delays them.
+    """
     first = waiting.rows[0]
     wanted = first.receipts or sealer.numbers
     return wanted and not (first.attempts or waiting.expires_ms or waiting.due_ms)
@@ -630,8 +667,8 @@ async def seal_rows(
 ) -> BatchToStore:
     """Seal rows as the next batch of `stream`, which is None if they need neither ids nor numbers.
 
-    `token` names the queue for receipts. `keys`: those of the readers, by default all of the route.
-    The result may have only the first row.
+    `token` names the queue for receipts. `keys` are the readers' keys, by default those of all the
+    route's receivers. The returned batch may contain only the first row.
     """
     keys, rows = keys or await sealer.keys(route.to), waiting.rows
     if stream is None:
@@ -643,7 +680,7 @@ async def seal_rows(
     for row in rows:
         runs.append(Run(row.id, row.count, following if numbered else row.first, row.skip))
         following += row.count * numbered
-    if not waiting.encrypted:  # its messages get the batch's ids
+    if not waiting.encrypted:  # messages of plaintext rows take their ids from the batch
         runs = [Run(b"", waiting.messages, stream.next)]
     _, receipts, again = rows[0].kind
     numbering = Numbering(
@@ -656,7 +693,8 @@ async def seal_rows(
             waiting, sealed.data, firsts, stream.next, stream._replace(next=following)
         )
     if waiting.encrypted:
-        # The first message has no space for the header. Its row keeps its ids as a batch's own.
+        # The first message leaves no space for the numbering header. So seal the first row alone,
+        # with the row's id as the batch id, which preserves its messages' ids.
         waiting = waiting._replace(rows=rows[:1])
         sealed = await sealer.seal(
             waiting.body(), route, keys, waiting.expires_ms, batch_id=rows[0].id

@@ -1,7 +1,8 @@
-"""Rows that another identity has added: one of another name, or one of another deployment.
+"""Rows that another identity has added: an identity with another name, or of another deployment.
 
-A database outlives a test's broker or a deleted ``./ciphermq``. A relay skips such rows, since two
-senders' messages have no order. It never fails them, because the wrong identity may be its own.
+Such rows appear when a database outlives a test's broker or a deleted ``./ciphermq``. A relay may
+skip them, because there is no order between two senders' messages. It never fails them, because the
+relay itself may be the one that runs with the wrong identity.
 """
 
 from __future__ import annotations
@@ -22,8 +23,11 @@ from ciphermq.protocol import bitmap, envelope
 
 
 def is_foreign(sealed_key: bytes, identity: Identity) -> bool:
-    """Whether a data key claims to be another identity's. Its signature is not checked: whoever
-    can forge the claim can also delete the rows."""
+    """Return whether a data key claims to belong to another identity.
+
+    The key's signature is not checked, because whoever can forge the claim can also delete the
+    rows.
+    """
     try:
         parsed = envelope.parse(sealed_key)
         header = parsed.header
@@ -32,17 +36,20 @@ def is_foreign(sealed_key: bytes, identity: Identity) -> bool:
         if not identity.keys.is_stored(header.receivers[0].key_id):
             identity.verifier.check_signer(parsed.chain, header.created_ms, now_ms())
     except CipherMQError as error:
-        return type(error) is UntrustedSender  # its subclasses are about our own CA's certificates
+        # Subclasses of `UntrustedSender` concern certificates of our own CA, which are not foreign.
+        return type(error) is UntrustedSender
     return False
 
 
 def not_among(parameter: int) -> str:
-    """The condition that a row has none of the data keys in the array with this number."""
+    """Return the SQL condition that a row's data key is not in the array parameter with this
+    number.
+    """
     return f"(data_key IS NULL OR NOT (data_key = ANY (${parameter:d}::bytea[])))"
 
 
 def keys_in(identity: Identity, table: str = "ciphermq_outbox_waiting") -> Operation[list[bytes]]:
-    """The foreign data keys of a table's rows."""
+    """Return the ids of the foreign data keys that a table's rows use."""
     rows = yield Sql(
         f"SELECT id, sealed FROM ciphermq_outbox_key WHERE id IN (SELECT data_key FROM {table})"
     )
@@ -50,7 +57,7 @@ def keys_in(identity: Identity, table: str = "ciphermq_outbox_waiting") -> Opera
 
 
 def routes_of(seqs: list[int], identity: Identity) -> Operation[set[int]]:
-    """The routes of the foreign ones among these rows."""
+    """Return the routes of the foreign rows among `seqs`."""
     rows = yield Sql(
         "SELECT DISTINCT route, sealed FROM ciphermq_outbox_waiting w JOIN ciphermq_outbox_key k"
         " ON k.id = data_key WHERE w.seq = ANY ($1::bigint[])",
@@ -60,7 +67,11 @@ def routes_of(seqs: list[int], identity: Identity) -> Operation[set[int]]:
 
 
 def mark_unsent(key_id: bytes) -> Operation[None]:
-    """A silent destination's oldest sent row is its probe, and a skipped row would be none."""
+    """Mark the rows under this data key as not sent.
+
+    The relay probes a silent destination by resending its oldest sent row. A skipped row is never
+    resent, so it must not be chosen as the probe.
+    """
     yield Sql(
         "UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 0"
         " WHERE data_key = $1::bytea AND again_ms >= 0 AND sent_ms > 0",
@@ -69,8 +80,10 @@ def mark_unsent(key_id: bytes) -> Operation[None]:
 
 
 def find(identity: Identity) -> Operation[dict[str, dict[bytes, int]]]:
-    """The ids of the foreign rows that wait, have failed or were rejected, each with its number of
-    messages, by the name that their data key claims."""
+    """Find the foreign rows that are waiting, have failed or were rejected.
+
+    Returns, for each owner that a data key names, the message count of each row by its id.
+    """
     tables = ["ciphermq_outbox_waiting"]
     if (yield from failed_payloads.has_table()):
         tables.append("ciphermq_outbox_retained")
@@ -94,7 +107,7 @@ def find(identity: Identity) -> Operation[dict[str, dict[bytes, int]]]:
 
 
 def cancel(store: OutboxStore[Any], rows: dict[bytes, int]) -> int:
-    """Cancel one owner's rows from `find`. Returns how many messages."""
+    """Cancel one owner's rows, as returned by `find`. Return the number of cancelled messages."""
     cancelled = 0
     write = store.bulk_writer()
     for some in key_order.pages(list(rows)):
@@ -104,7 +117,9 @@ def cancel(store: OutboxStore[Any], rows: dict[bytes, int]) -> int:
 
 
 def hold_others(keys: list[bytes]) -> Operation[bool]:
-    """Whether a row under one of these data keys has the order key of a row under another."""
+    """Return whether a row under one of these data keys shares its order key with a held row under
+    another data key.
+    """
     if not (keys and (yield from key_order.has_table())):
         return False
     digests = (

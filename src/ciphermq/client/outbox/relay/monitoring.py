@@ -1,7 +1,7 @@
 """A relay's health and metrics.
 
-The Outbox is counted only when somebody asks, on a connection of its own, so sending never waits
-for that.
+The Outbox's messages are counted only on request, and on a separate connection, so sending never
+waits for a count.
 """
 
 from __future__ import annotations
@@ -38,12 +38,13 @@ FAMILIES: Final = (
 )
 
 _COUNT_INTERVAL: Final = 1.0
-"""Requests within this time share a count: the endpoint has no login."""
+"""Requests within this many seconds share one count, because the endpoint needs no login."""
 _COUNT_TIMEOUT: Final = 3.0
 
 _REJECTED_PER_SECOND: Final = 5
-"""Counting a rejected message takes several look-ups, and they are kept for a week. So the more
-there are, the longer their count is reused: on average, scrapes read only this many a second."""
+"""How many rejected messages a second scrapes may read, on average. Counting one takes several
+look-ups, and they are kept for a week. So the more there are, the longer their count is reused.
+"""
 
 
 class MonitoredRelay(Protocol):
@@ -61,11 +62,11 @@ class MonitoredRelay(Protocol):
 
 
 class RelayMonitor:
-    """Answers for one Outbox and its relay."""
+    """Answers health checks and metrics requests for one Outbox and its relay."""
 
     def __init__(self, outbox: OutboxStore[Any]) -> None:
         self.relay: MonitoredRelay | None = None
-        """None until the broker is connected for the first time."""
+        """The relay, or None until the broker is connected for the first time."""
         self._database = outbox.relay_database(standby=True)
         self._opened = False
         self._thread = threads.Threads(1, "ciphermq outbox metrics")
@@ -75,13 +76,15 @@ class RelayMonitor:
         self._recount_rejected_at = -math.inf
 
     def why_not_ready(self) -> str | None:
-        """None if the relay reaches its database and its broker, also as a standby."""
+        """Return why the relay is not ready, or None if it reaches its database and its broker. A
+        standby can be ready too.
+        """
         if self.relay is None:
             return "the broker is not connected"
         return self.relay._why_not_ready()  # noqa: SLF001
 
     async def metrics(self) -> bytes:
-        """The metrics page. It lacks the Outbox's counts while the database doesn't answer."""
+        """Render the metrics page, without the Outbox's counts if the database doesn't answer."""
         relay = self.relay
         values: dict[str, Values] = {
             "relay_ready": [((), self.why_not_ready() is None)],

@@ -1,4 +1,4 @@
-"""Finds the rows whose receipts are overdue, and has them sent again or fail.
+"""Finds the rows whose receipts are overdue, and marks them for resending or fails them.
 
 These are operations for both databases. `resending` explains the rules.
 """
@@ -21,15 +21,16 @@ from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt
 # ruff: noqa: S608 - only numbers are put into statements
 
 KEY_PROBES: Final = 8  # limit
-"""Further messages that a relay sends again in each `resend_after` to a silent destination that has
-messages with keys. A receiver that is down gets no more copies than these."""
+"""How many more messages a relay resends in each `resend_after`, besides the oldest, to a silent
+destination that has messages with keys. A receiver that is down gets no more copies than these.
+"""
 
 _OWED: Final = in_index("receipts = 1")
 _IS_SENT: Final = as_filter("again_ms > 0")
 
 
 def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation[list[int]]:
-    """The routes in which `review` would change something. It takes one statement for all."""
+    """Return the routes in which `review` would change something, using one statement for all."""
     values = ", ".join(
         f"({numbers((route, max(1, each.reached_ms), each.silent))})"
         for route, each in evidence.items()
@@ -51,10 +52,14 @@ def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation
 def review(
     route: int, evidence: Evidence, policy: Receipts, now_ms: int
 ) -> Operation[list[tuple[int, CipherMQError]]]:
-    """Mark a route's overdue rows to be sent again, as `resending` explains, and fail those that
-    are at their end. Returns how many messages have failed, and why."""
+    """Mark a route's overdue rows for resending, as `resending` explains.
+
+    Rows that have expired or have used up their attempts fail instead. Returns the number of failed
+    messages for each error.
+    """
     sent = f"route = {route:d} AND again_ms > 0"
-    reached_ms = max(1, evidence.reached_ms)  # rows of a lost store count as sent at 0
+    # After the broker has lost its data, rows have `sent_ms` 0, and must count as overtaken.
+    reached_ms = max(1, evidence.reached_ms)
     lost = f"{sent} AND sent_ms < {reached_ms:d} AND again_ms <= {now_ms:d}"
     expired: CipherMQError = BatchExpired(EXPIRED_AFTER_SENDING)
     exhausted = NoReceipt(f"no receipt came after {policy.max_attempts} attempts")
@@ -92,7 +97,10 @@ def review(
 
 
 def further_probes(silent: Sequence[int], policy: Receipts, now_ms: int) -> Operation[list[int]]:
-    """The overdue rows that were sent longest ago, of those silent routes that have keys."""
+    """Return extra rows to resend as probes, for each silent route that has messages with keys.
+
+    These are the route's overdue rows that were sent longest ago.
+    """
     routes = yield Sql(
         "SELECT DISTINCT id FROM ciphermq_outbox_route r WHERE id = ANY ($1::bigint[]) AND"
         # With `route = r.id`, PostgreSQL may search the table through other backlogs.
@@ -122,15 +130,20 @@ def send_again(seqs: list[int]) -> Operation[None]:
 
 
 def use_store(store_id: str, *, lost: bool) -> Operation[None]:
-    """Note the broker's store. `lost`: what was sent to the former one goes again at once."""
+    """Record the id of the broker's store. If the former store was `lost`, all messages that await
+    a receipt become due for resending at once.
+    """
     yield Sql("UPDATE ciphermq_outbox_relay SET store = $1::text", store_id)
     if lost:
         yield Sql("UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 1 WHERE again_ms > 0")
 
 
 def reset_future_times(now_ms: int) -> Operation[None]:
-    """Correct the times that were written while a clock was ahead. Such a row would wait for that
-    date before it is sent again, and its receiver may have refused it as too new."""
+    """Correct the times that were written while a clock was ahead.
+
+    Otherwise such a row would not be resent before that future date, although its receiver may have
+    refused it as too new.
+    """
     future_ms = now_ms + limits.CLOCK_SKEW * 1000
     yield Sql(
         "UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 1"

@@ -1,8 +1,8 @@
 """Decides when a relay retries the routes whose batches could not be sent.
 
-A retry costs statements and a request, during which other routes wait. So routes are resumed one
-at a time, however many have failed. Each that then succeeds lets two more follow at once, which
-ends a common cause, such as a broker's outage, quickly.
+A retry costs statements and a request, during which other routes wait. So routes are resumed one at
+a time, however many have failed. Each route that then succeeds lets two more resume at once. All
+routes therefore recover quickly from a common cause, such as a broker's outage.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ _RESUME_INTERVAL: Final = 0.05
 
 
 class PausedRoutes:
-    """The routes that send nothing for now. `now` is the time on a monotonic clock."""
+    """The routes that are paused after an error. Each `now` is a time on a monotonic clock."""
 
     def __init__(self, hold: float) -> None:
-        """`hold`: the least duration of a pause."""
+        """Create an empty set of routes, in which each pause lasts at least `hold` seconds."""
         self.until: dict[int, float] = {}
         """When each paused route may be resumed, the earliest first."""
         self.errors: dict[int, CipherMQError] = {}
@@ -38,7 +38,8 @@ class PausedRoutes:
         return former is None or former.code != error.code
 
     def confirmed(self, route: int) -> None:
-        """The broker has confirmed a batch of this route."""
+        """Note a confirm on this route. If the route has recovered by that, let two others
+        resume."""
         if route not in self.until and self.errors.pop(route, None) is not None:
             self._credit += 2
 

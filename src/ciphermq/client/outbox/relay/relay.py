@@ -4,16 +4,16 @@
 
     waiting rows ─ seal ─► one commit: sealed rows in, waiting rows out ─► send ─► confirmed ─► out
 
-Several batches share a commit. Confirmed batches are deleted with the next one: after a crash
-before that they are sent again, and the broker deduplicates them.
+Several batches share a commit. Confirmed batches are deleted with the next commit. After a crash
+before that commit they are sent again, and the broker deduplicates them.
 
-Of several relays one is active. Each of its commits fails if another has taken over, and it sends
-only what is committed. So a relay that has frozen can at worst repeat the bytes that its successor
-sends, too. A relay that loses its place, or the outcome of a commit, drops its `ActiveRelay` and
-begins again from the tables.
+If several relays run, one is active. Each of its commits fails if another relay has taken over, and
+it sends only what it has committed. So a relay that has frozen can at worst repeat bytes that its
+successor also sends. A relay that loses its lease, or doesn't learn the outcome of a commit, drops
+its `ActiveRelay` and starts again from the tables.
 
-The database work has its own thread and its own connection, since it waits for locks and disks: an
-application that holds a transaction open in the event loop must be able to end it.
+The database work has its own thread and its own connection, because it waits for locks and disks.
+It must not block the event loop, in which the application may have an open transaction to finish.
 """
 
 from __future__ import annotations
@@ -110,7 +110,8 @@ class Relay:
         self._database = store.relay_database(standby=standby)
         policy = store.receipts
         encrypted = store.keys is not None
-        # Another process may add rows that ask for receipts, whatever this Outbox object says.
+        # Always pass receipt settings: another process may add rows that ask for receipts, even if
+        # this Outbox object doesn't.
         self._rows = OutboxTables(
             self._database, client.context.identity, policy or Receipts(), encrypted=encrypted
         )
@@ -126,11 +127,12 @@ class Relay:
         """Whether the last round began too early to look for rows."""
         self._round = 0
         self._waiters: list[tuple[int, asyncio.Future[CipherMQError | None]]] = []
-        """Calls of `drained`: each waits for a round, from that number on, that ends with empty
-        tables, and gets the error of a skipped row."""
+        """The pending calls of `drained`. Each waits for a round, from the given number on, that
+        ends with empty tables. Its future then gets the error of a skipped row, or None.
+        """
         self._task: asyncio.Task[None] | None = None
         self._store_error: StoreError | None = None
-        """The database's failure, until a round succeeds."""
+        """The database's latest error, or None once a round has succeeded."""
         self._stopped = asyncio.Event()
         self._closing = False
         self._parts = RelayParts(
@@ -151,12 +153,14 @@ class Relay:
 
     @property
     def active(self) -> bool:
-        """Whether this is the relay that sends. Otherwise it waits for the active one to end."""
+        """Whether this relay is the one that sends. If not, it waits for the active relay to
+        end."""
         return self._active is not None
 
     @property
     def ignored_receipts(self) -> int:
-        """The number of receipts that were forged, or not their signer's to give."""
+        """The number of receipts that were forged, or whose signer was not entitled to give
+        them."""
         return self._ignored + (self._active.tracker.ignored if self._active else 0)
 
     @property
@@ -213,7 +217,7 @@ class Relay:
     async def drained(self, limit: Seconds | None = None) -> None:
         """Wait until every stored message is confirmed, or is in `Outbox.failed`.
 
-        With receipts, it waits for these instead of confirmations.
+        For messages that ask for receipts, it waits for the receipts instead of the confirms.
 
         Args:
             limit: How long to wait. None: forever.
@@ -233,7 +237,8 @@ class Relay:
             raise UsageError("the relay has not started: use it as `async with`")
         limit = arguments.optional_seconds("limit", limit)
         empty: asyncio.Future[CipherMQError | None] = self._loop.create_future()
-        # The next round, because the current one may have looked before the last message was added.
+        # Wait for the next round, because the current round may have read the tables before the
+        # last message was added.
         self._waiters.append((self._round + 1, empty))
         self._changed.set()
         await asyncio.wait((empty, self._task), timeout=limit, return_when=asyncio.FIRST_COMPLETED)
@@ -255,7 +260,11 @@ class Relay:
         return self
 
     async def _start(self, *, waits: bool) -> asyncio.Task[None]:
-        """`waits`: whether a database that is unavailable is left to the task, which retries."""
+        """Open the database, try to become the active relay, and start the relay's task.
+
+        With `waits`, a temporary failure to become active is not raised, because the task will
+        retry.
+        """
         try:
             await self._in_thread(self._database.open)
             try:
@@ -271,8 +280,10 @@ class Relay:
         return self._task
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        """Seal no more messages, wait a while for confirmations, and save them. The rest stays in
-        the Outbox, and so does what the broker refuses for now."""
+        """Stop sealing, wait up to `close_timeout` for confirms, and save them.
+
+        All other messages stay in the Outbox, including those that the broker refuses for now.
+        """
         failure = None
         self._closing = True
         if self._active is not None:
@@ -305,7 +316,7 @@ class Relay:
             try:
                 await asyncio.shield(closed)
             except asyncio.CancelledError:
-                # The caller may start the next relay at once, which needs the lock.
+                # Wait for the lock's release, because the caller may start the next relay at once.
                 await asyncio.wait((closed,), timeout=_RELEASE_TIMEOUT)
                 raise
 
@@ -320,7 +331,10 @@ class Relay:
     # --- as a program ---------------------------------------------------------------------------
 
     async def _supervise(self, task: asyncio.Task[None]) -> None:
-        """Wait for `stop` or the task's end. Raise an error that has lasted, and needs a person."""
+        """Wait for `stop` or for the task to end.
+
+        Raises an error that needs a person's help once it has lasted for `OUTBOX_GIVE_UP`.
+        """
         task.add_done_callback(lambda _: self._stopped.set())
         healthy_at = self._loop.time()
         while not self._stopped.is_set():
@@ -341,7 +355,7 @@ class Relay:
         return self._context.connection.refusal
 
     def _why_not_ready(self) -> str | None:
-        """Why this relay couldn't send now if it were the active one."""
+        """Return why this relay couldn't send now if it were active, or None if it could."""
         if self._task is None or self._task.done() or self._closing:
             return "the relay is not running"
         if self._store_error is not None:
@@ -359,7 +373,9 @@ class Relay:
     # --- being the active relay -----------------------------------------------------------------
 
     async def _begin(self) -> None:
-        """Become the active relay, unless another is, and go on where the last one has stopped."""
+        """Become the active relay, unless another is, and load the state that the last one
+        committed.
+        """
         resumes = self._database.deposed and isinstance(self._database, SqliteRelayDatabase)
         if (state := await self._in_thread(self._rows.begin)) is not None:
             self._active = ActiveRelay(self._parts, state)
@@ -370,7 +386,7 @@ class Relay:
             log("this process now sends the Outbox's messages", outbox=self._database.place)
 
     async def _end(self) -> None:
-        """Forget all that was read from the tables."""
+        """Stop acting as the active relay, and drop all state that was read from the tables."""
         active, self._active = self._active, None
         if active is not None:
             self._outbox.set_active_relay(None)
@@ -425,16 +441,18 @@ class Relay:
         return await self._database.prepare_sleep(self._rows.keys.has_rows)
 
     def _notified(self) -> None:
-        self._must_poll_once = True  # an older release reports no commit that follows at once
+        # A sender of an older release doesn't notify, and may commit right after this notification.
+        # So poll once more before sleeping.
+        self._must_poll_once = True
         self._wake()
 
     def _wake(self) -> None:
-        """Rows were committed. Any thread may call this."""
+        """Wake the relay because rows were committed. Any thread may call this method."""
         if (active := self._active) is None:
             return
         active.polls.expect_rows()
-        # If the relay was woken already or lingers, a query follows anyway. So a busy application
-        # wakes no event loop.
+        # If the relay is already woken or is lingering, it will query soon anyway. Skipping the
+        # call then saves a busy application from waking the event loop for each commit.
         if not (self._changed.is_set() or active.polls.lingers(self._loop.time())):
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._changed.set)
@@ -460,27 +478,30 @@ class Relay:
         return False
 
     async def _recover(self, error: StoreError) -> None:
-        """Go on after a failure of the database, or raise it."""
+        """Handle a failure of the database, or raise it if the relay must end."""
         if self._active is not None:
             self._active.polls.expect_rows()  # the query for rows may be what has failed
         if not self._database.active:
             await self._end()
         if self._database.deposed:
-            # In SQLite, the application's own migrations have the same effect as a restore.
+            # In SQLite, each of the application's own migrations looks like a restore, so this
+            # event is normal there.
             log = _log.debug if isinstance(self._database, SqliteRelayDatabase) else _log.warning
             log("this process stops sending the Outbox's messages for now", reason=str(error))
         elif not self._parts.retries_forever or self._closing:
             raise error
         else:
             self._store_error = error
-            # A handler at a breakpoint holds SQLite's write lock, which is not a fault. A failure
-            # with another cause is logged at the first attempt after the stop.
+            # A handler that is stopped at a breakpoint holds SQLite's write lock, which is not a
+            # fault. Any other failure is still logged, at the first attempt after the debugger
+            # continues.
             log = _log.debug if debugger.is_stopped() else _log.error
             log("the outbox can't be used for now", reason=str(error))
             await _wait_for(self._changed, OUTBOX_STANDBY if error.temporary else OUTBOX_HOLD)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """Log the reason: a relay that runs forever may have no caller that waits for it."""
+        """Log the error that has ended the task, because no caller may be waiting for this
+        relay."""
         if (
             self._parts.retries_forever
             and not task.cancelled()
@@ -495,10 +516,10 @@ class Relay:
             )
 
     async def _check_drained(self) -> None:
-        """A round had nothing to do: check whether the Outbox is empty.
+        """After a round without work, wake the callers of `drained` if the Outbox is empty.
 
-        The window may also have been full, or a key missing. Only the tables show what is
-        unconfirmed.
+        A round also has no work when the window is full or a key is missing. So only the tables
+        show whether messages are unconfirmed.
         """
         if self._active is not None:
             await self._active.wipe_log_after(OUTBOX_WIPE)
@@ -511,7 +532,7 @@ class Relay:
 
     def _wake_waiters(self, skipped: CipherMQError | None) -> None:
         if self._active is not None and self._active.error is not None:
-            return  # a batch failed in this round, which `drained` raises
+            return  # a batch failed in this round, and `drained` must raise that error
         for number, waiter in self._waiters:
             if number <= self._round and not waiter.done():
                 waiter.set_result(skipped)

@@ -1,4 +1,5 @@
-"""A relay's part in order by key: when it performs the operations of `key_order`."""
+"""Decides when a relay runs the operations of `key_order`, which keep each key's messages in
+order."""
 
 from __future__ import annotations
 
@@ -27,7 +28,7 @@ _log = get_logger("client")
 
 
 class RelayKeys:
-    """Lasts as long as one relay is active. One thread uses it, and each call may block."""
+    """The active relay's state for order by key. One thread uses it, and each call may block."""
 
     def __init__(self, database: RelayDatabase) -> None:
         self.has_table = False
@@ -37,11 +38,11 @@ class RelayKeys:
         self._keeps = False
         self._check_at = -math.inf
         self._checked = b""
-        """The digest up to which the present pass has checked."""
+        """The digest up to which the current pass has checked the keys."""
         self._checked_hold = 0
-        """Likewise the `seq` among the holds."""
+        """The `seq` up to which the current pass has checked the holds."""
         self._unchecked = {"keys", "holds"}
-        """What has not had its first pass."""
+        """The checks that have not yet finished their first pass."""
 
     @property
     def _is_first_pass(self) -> bool:
@@ -54,7 +55,7 @@ class RelayKeys:
 
     @property
     def has_rows(self) -> str:
-        """The condition that `routes_to_send` would find or release something."""
+        """The SQL condition that `routes_to_send` would find or release a row."""
         return f"{_HAS_ROWS} OR {key_order.HAS_NEW}" if self.has_table else _HAS_ROWS
 
     def routes_to_send(self) -> list[int]:

@@ -16,8 +16,8 @@
              dropped        the ranges among them that were skipped, or whose batches were deleted
                             without a confirm
 
-Rows leave the state "to be sealed" one by one, and nothing remembers a position: a transaction can
-commit a lower `seq` long after a higher one.
+The relay tracks each row's state separately, and never remembers a position in the table, because a
+transaction can commit a lower `seq` long after a higher one.
 """
 
 from __future__ import annotations
@@ -61,14 +61,18 @@ RESEAL_AFTER: Final = limits.DAY  # limit
 since their receiver may have deleted its former key."""
 
 _FEW_ROUTES: Final = 64
-"""A longer list of routes with messages is used up before it is read again: reading it for each
-commit would take quadratic time."""
+"""While more routes than this are left in the list of routes with messages, the list is not read
+again. Reading a long list for each commit would take quadratic time.
+"""
 
 _NUMBERS_PER_MS: Final = 1000
-"""No stream uses more numbers than this on average. After a restore, a number that is used twice
-would hide a gap. So a stream then continues at the number that this rate gives for its age. A new
-stream would not do: its batches could not show the loss of the last ones before. Each skip takes
-one of a batch's `MAX_CONFIRMED` ranges, so a relay skips only if there may have been a restore."""
+"""An upper bound on how many numbers a stream uses in a millisecond, on average.
+
+After a restore, a number that is used twice would hide a gap. So a stream then continues at the
+number that this rate gives for the stream's age. Starting a new stream would not work, because its
+batches could not reveal the loss of the old stream's last batches. Each skip uses one of a batch's
+`MAX_CONFIRMED` ranges, so a relay skips only if there may have been a restore.
+"""
 
 _RANGES: Final = re.compile(r"([0-9]{1,18}, [0-9]{1,18}(, |\Z))*")
 
@@ -76,7 +80,7 @@ _DELETE_SEALED: Final = "DELETE FROM ciphermq_outbox_sealed WHERE seq = ANY ($1:
 _DELETE_ROWS: Final = "DELETE FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::bigint[])"
 _NOTE_SENT: Final = (
     "UPDATE ciphermq_outbox_waiting SET attempts = attempts + 1, first_number = its_first,"
-    # A `resend` may have held the row since it was read.
+    # A `resend` may have put the row on hold since it was read. In that case it must stay held.
     f" sent_ms = its_ms, again_ms = CASE WHEN receipts >= {key_order.HELD} THEN again_ms"
     " ELSE its_again END"
     " FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[])"
@@ -86,7 +90,7 @@ _NOTE_SENT: Final = (
 _NOTE_STREAMS: Final = (
     "INSERT INTO ciphermq_outbox_stream (route, stream, next_number, since) SELECT *, 1"
     " FROM unnest($1::bigint[], $2::bytea[], $3::bigint[]) AS t (route, stream, next_number)"
-    " WHERE true"  # or SQLite takes ON for part of a join
+    " WHERE true"  # without a WHERE, SQLite parses ON CONFLICT as part of a join
     " ON CONFLICT (route) DO UPDATE SET next_number = excluded.next_number"
 )
 _SEALED: Final = "route, count, due_ms, sealed_ms, kept, first_number, next_number, sealed"
@@ -100,7 +104,7 @@ _log = get_logger("client")
 
 
 class SealedRow(msgspec.Struct, frozen=True, order=True):
-    """A sealed batch that is not known to be confirmed; sorts in the order of sealing."""
+    """A sealed batch that is not known to be confirmed. Instances sort in the order of sealing."""
 
     seq: int
     route: int
@@ -108,27 +112,29 @@ class SealedRow(msgspec.Struct, frozen=True, order=True):
     due_ms: int = 0
     sealed_ms: int = 0
     kept: tuple[int, ...] = ()
-    """Its encrypted rows."""
+    """The `seq` of each encrypted waiting row that the batch contains."""
 
     @property
     def is_stale(self) -> bool:
-        """Whether its rows should be sealed again: it is old, or from a clock that was ahead."""
+        """Whether the batch's rows should be sealed again, because the batch is old or was sealed
+        by a clock that was ahead.
+        """
         age = (now_ms() - self.sealed_ms) / 1000
         return bool(self.kept) and not -limits.CLOCK_SKEW <= age <= RESEAL_AFTER
 
 
 class RouteStream(NamedTuple):
-    """The numbers of a route's messages."""
+    """The state of the sequence numbers that a route's messages get."""
 
     id: bytes
     next: int
     confirmed: Spans
     least: int = 0
-    """New numbers begin no lower than this: see `_NUMBERS_PER_MS`."""
+    """The lowest number that a new message may get. See `_NUMBERS_PER_MS`."""
 
 
 class _StoredStream(msgspec.Struct):
-    """What the tables have of a route's numbers."""
+    """A route's sequence numbers, as stored in the tables."""
 
     id: bytes
     since: int = 1
@@ -144,23 +150,23 @@ class BatchToStore(NamedTuple):
     waiting: WaitingMessages
     data: bytes
     firsts: tuple[int, ...]
-    """The first number of each row; 0: it has none."""
+    """The first sequence number of each row, or 0 for a row without numbers."""
     began: int
     """The route's next number before this batch."""
     stream: RouteStream | None
     """The route's stream after this batch, if the batch names it."""
     left_out: Mapping[str, RevokedKey] = MappingProxyType({})
-    """The route's readers that it is not sealed for."""
+    """The route's revoked readers, for whom the batch is not sealed."""
 
     @property
     def span(self) -> tuple[int, int]:
-        """The start and the end of the numbers that it has taken; zeros if there are none."""
+        """The start and the end of the batch's sequence numbers, or zeros if it has none."""
         following = self.began if self.stream is None else self.stream.next
         return (self.began, following) if following > self.began else (0, 0)
 
     @property
     def kept(self) -> tuple[int, ...]:
-        """Its encrypted rows."""
+        """The `seq` of each of the batch's rows if they are encrypted, and otherwise nothing."""
         return tuple(row.seq for row in self.waiting.rows) if self.waiting.encrypted else ()
 
 
@@ -182,11 +188,11 @@ class RelayState(NamedTuple):
     """What a relay finds when it becomes active."""
 
     sealed: list[SealedRow]
-    """Oldest first."""
+    """The batches that are not confirmed, oldest first."""
     token: str
     """Names the Outbox's queue for receipts."""
     store: str
-    """The id of the broker's store that has the messages which await a receipt."""
+    """The id of the broker's store to which the messages that await a receipt were sent."""
     awaits_receipts: bool
     left_out: Mapping[str, RevokedKey]
     """The revoked readers."""
@@ -199,10 +205,10 @@ class OutboxTables:
     def __init__(
         self, database: RelayDatabase, identity: Identity, policy: Receipts, *, encrypted: bool
     ) -> None:
-        """`encrypted`: whether a row of plaintext is refused."""
+        """Create the relay's view of the tables. With `encrypted`, plaintext rows are refused."""
         self.database = database
         self.routes: dict[int, Route] = {}
-        """By number: the routes of all rows that were read. Other threads may look one up."""
+        """The routes of all rows that were read, by number. Other threads may look up a route."""
         self.reader = RowReader(database, identity, self.routes, encrypted=encrypted)
         self.keys = RelayKeys(database)
         self._identity = identity
@@ -210,17 +216,19 @@ class OutboxTables:
         self._policy = policy
         self._next_routes: deque[int] = deque()
         self._streams: dict[int, _StoredStream] = {}
-        """By route. Only the active relay changes a stream, so it reads each one once."""
+        """The cached streams, by route. Only the active relay changes them, so it reads each
+        once."""
         self._restored_ms = 0
-        """See `marks.RESTORED`."""
+        """When a relay last found that the database may have been restored. See
+        `marks.RESTORED`."""
         self._last_sealed = 0
         """The highest `seq` among the sealed batches that this relay has found."""
 
     def begin(self) -> RelayState | None:
-        """Become the active relay; None while another is.
+        """Become the active relay and return its initial state, or None while another is active.
 
-        Raises `UsageError` while another client's batches are unconfirmed: the broker accepts a
-        batch only from its sender.
+        Raises `UsageError` while another client's batches are unconfirmed, because the broker
+        accepts a batch only from its sender.
         """
         if not self.database.acquire():
             return None
@@ -249,7 +257,8 @@ class OutboxTables:
                 f"their way: relay them as {names[0]!r}, not as {self._name!r}"
             )
         if names != [self._name]:
-            # Receivers know a stream by its sender too, and would miss the other sender's numbers.
+            # Receivers track a stream per sender. If the new sender named the former sender's
+            # numbers as confirmed, receivers would report them as missing.
             yield Sql("UPDATE ciphermq_outbox_stream SET since = next_number")
         yield Sql("DELETE FROM ciphermq_outbox_sender")
         yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", self._name)
@@ -270,12 +279,15 @@ class OutboxTables:
             raise StoreError(
                 f"the outbox {self.database.place} is damaged ({error}): restore it from a backup"
             ) from error
-        # The later batches of a route go with a stale one, which they must not overtake.
+        # If one batch of a route is stale, all the route's batches are sealed again, so that later
+        # batches don't overtake it.
         stale = {row.route for row in sealed if row.is_stale}
-        if self.keys.has_table:  # a `resend` has put other messages before a row that is held
+        # A row of a sealed batch is held if `resend` has put other messages in front of it.
+        if self.keys.has_table:
             stale |= yield from key_order.routes_of_held([n for row in sealed for n in row.kept])
         if firsts := [row.kept[0] for row in sealed if row.kept]:
-            # This broker would confirm another deployment's batch, which no receiver can open.
+            # Don't send another deployment's batch: this broker would confirm it, although no
+            # receiver can open it.
             stale |= yield from foreign_rows.routes_of(firsts, self._identity)
         again = [row for row in sealed if row.route in stale and row.kept]
         for row in again:
@@ -302,7 +314,8 @@ class OutboxTables:
         return at_ms
 
     def empty(self) -> bool:
-        """Whether no message is unconfirmed or awaits a receipt, except in skipped rows."""
+        """Return whether every message is confirmed and has its receipt, apart from skipped
+        rows."""
         ((left,),) = self.database.read(
             query(
                 "SELECT EXISTS (SELECT 1 FROM ciphermq_outbox_waiting"
@@ -314,7 +327,7 @@ class OutboxTables:
         return not left
 
     def load(self, seq: int) -> bytes:
-        """A sealed batch's bytes."""
+        """Return the bytes of a sealed batch."""
         rows = self.database.read(
             query("SELECT sealed FROM ciphermq_outbox_sealed WHERE seq = $1::bigint", seq)
         )
@@ -324,13 +337,16 @@ class OutboxTables:
         return bytes(rows[0][0])
 
     def is_obsolete(self, row: SealedRow) -> bool:
-        """Whether all messages of a sealed batch have ended, as by `cancel`."""
+        """Return whether all messages of a sealed batch have ended, for example by `cancel`."""
         left = f"SELECT 1 FROM ciphermq_outbox_waiting WHERE seq IN ({numbers(row.kept)}) LIMIT 1"
         return bool(row.kept) and not self.database.read(query(left))
 
     def waiting(self, capacity: dict[int, int], window: int, most: int) -> list[WaitingMessages]:
-        """The messages to seal next, `most` batches in all: for each route as many as it has
-        `capacity` for, by default `window`. The route with the oldest message comes first."""
+        """Return the next messages to seal, grouped into at most `most` batches.
+
+        Each route gets as many batches as its entry in `capacity` allows, or `window` if it has no
+        entry. The route with the oldest message comes first.
+        """
         self.database.renew()
         found: list[WaitingMessages] = []
         if len(self._next_routes) <= _FEW_ROUTES:
@@ -349,7 +365,7 @@ class OutboxTables:
         return bool(self._next_routes)
 
     def expire(self, routes: Iterable[int], error: CipherMQError) -> int:
-        """Fail the rows of these routes whose time to live is over. Returns how many messages."""
+        """Fail the expired rows of these routes, and return the number of their messages."""
         now = now_ms()
         expired = f"route IN ({numbers(routes)}) AND expires_ms > 0 AND expires_ms <= {now:d}"
         found = query(f"SELECT 1 FROM ciphermq_outbox_waiting WHERE {expired} LIMIT 1")
@@ -358,9 +374,9 @@ class OutboxTables:
         return self.database.write(fail_where(expired, error, now))
 
     def stream(self, route: int, confirmed: Iterable[SealedRow] = ()) -> tuple[RouteStream, bool]:
-        """A route's stream, and whether some of its numbers await a confirm.
+        """Return a route's stream, and whether some of its numbers await a confirm.
 
-        `confirmed`: batches that the next `move` deletes.
+        `confirmed` are batches that count as confirmed, although only the next `move` deletes them.
         """
         if (stored := self._streams.get(route)) is None:
             stored = self._streams[route] = self.database.read(_read_stream(route))
@@ -380,10 +396,11 @@ class OutboxTables:
         receipts: Operation[None] | None = None,
         readers: Operation[None] | None = None,
     ) -> list[SealedRow]:
-        """Commit together what was sealed, confirmed, and can't be sent, and the operations that
-        settle `receipts` and store what is known of `readers`.
+        """Commit a round's results in one transaction, and return the rows of the new batches.
 
-        Returns the new rows.
+        The results are the batches that were `sealed`, `confirmed` or have `failed`, and the `lost`
+        rows that can't be sealed. The operation `receipts` settles receipts, and `readers` stores
+        what is known about readers.
         """
         firsts = {
             it.waiting.route: it.began
@@ -406,7 +423,8 @@ class OutboxTables:
                 yield from fail_where(f"seq IN ({numbers(seqs)})", error, now)
             return added
 
-        streams, self._streams = self._streams, {}  # after an error, they are read again
+        # If the write fails, the cache stays empty, and the streams are read again.
+        streams, self._streams = self._streams, {}
         added = self.database.write(changes(now_ms()))
         for route in (*firsts, *(row.route for row, _ in failed)):
             streams.pop(route, None)
@@ -441,7 +459,7 @@ class OutboxTables:
         )
         if sealed and seqs[0][0] <= self._last_sealed:
             from ciphermq.client.outbox.postgres.postgres_sequences import (
-                left_behind,  # SQLite needs none
+                left_behind,  # imported here, because SQLite never needs this module
             )
 
             raise left_behind("ciphermq_outbox_sealed")
@@ -450,14 +468,14 @@ class OutboxTables:
         ]
 
     def _sent(self, batch: BatchToStore, now: int) -> Iterator[tuple[int, ...]]:
-        """The rows for `_NOTE_SENT`."""
+        """Yield the values with which `_NOTE_SENT` updates each row of the batch."""
         sent_ms = max(now, batch.waiting.due_ms)
         for row, first in zip(batch.waiting.rows, batch.firsts, strict=True):
             again_ms = sent_ms + backoff_ms(self._policy, max(1, row.attempts + 1))
             yield (row.seq, first, sent_ms, again_ms) if row.receipts else (row.seq, first, 0, -1)
 
     def close(self) -> None:
-        """Disconnect. A lease that can't be returned ends by itself."""
+        """Disconnect. If the lease can't be released, it will expire by itself."""
         with suppress(StoreError):
             self.database.close()
 
@@ -477,7 +495,7 @@ def _read_stream(route: int) -> Operation[_StoredStream]:
 
 
 def _ranges(dropped: str) -> Spans:
-    """Read the column `dropped`: the start and the end of each range, between commas."""
+    """Parse the column `dropped`, which lists the start and the end of each range, with commas."""
     if _RANGES.fullmatch(dropped) is None:
         raise StoreError("the outbox has a damaged stream: restore it from a backup")
     ends = [int(each) for each in dropped.split(", ") if each]
@@ -485,9 +503,11 @@ def _ranges(dropped: str) -> Spans:
 
 
 def _drop_sealed(row: SealedRow) -> Operation[None]:
-    """Delete a batch that was not confirmed. No later batch may name its numbers as confirmed.
+    """Delete an unconfirmed batch, and make sure that no later batch names its numbers as
+    confirmed.
 
-    Later batches go on naming the earlier numbers, or a broker could hide their loss by a refusal.
+    Later batches still name the earlier numbers. Otherwise a broker could hide the loss of earlier
+    batches by refusing one batch.
     """
     found = yield Sql(
         "SELECT t.since, t.dropped, s.first_number, s.next_number"
@@ -501,7 +521,7 @@ def _drop_sealed(row: SealedRow) -> Operation[None]:
 
 
 def _skip_to(route: int, first: int) -> Operation[None]:
-    """A stream continues at `first`. No batch may name the numbers in between as confirmed."""
+    """Skip a stream's numbers up to `first`, so that no batch names them as confirmed."""
     found = yield Sql(
         "SELECT since, dropped, next_number FROM ciphermq_outbox_stream"
         " WHERE route = $1::bigint AND next_number < $2::bigint",
@@ -523,7 +543,7 @@ def _drop_numbers(route: int, since: int, earlier: str, span: tuple[int, int]) -
 
 
 def _missed(sealed: Sequence[BatchToStore]) -> dict[str, tuple[int, RevokedKey, int]]:
-    """For each reader that is left out: one of its routes, its key, and how many messages."""
+    """Return for each omitted reader one of its routes, its revoked key, and its message count."""
     missed: dict[str, tuple[int, RevokedKey, int]] = {}
     for batch in sealed:
         for reader, key in batch.left_out.items():
@@ -533,8 +553,11 @@ def _missed(sealed: Sequence[BatchToStore]) -> dict[str, tuple[int, RevokedKey, 
 
 
 def _fail_sealed(row: SealedRow, error: CipherMQError, now: int) -> Operation[None]:
-    """Record what was never sent. Rows that ask for a receipt stay, and are sent again or
-    fail as if the broker had lost them."""
+    """Drop a sealed batch that can never be sent, and record its messages as failed.
+
+    Rows that ask for a receipt stay instead. They are resent or fail later, as if the broker had
+    lost them.
+    """
     yield from _drop_sealed(row)
     if row.kept:
         yield from fail_where(f"seq IN ({numbers(row.kept)}) AND receipts = 0", error, now)

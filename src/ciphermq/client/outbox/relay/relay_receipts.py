@@ -1,8 +1,6 @@
-"""A relay's part in receipts: reads them from the Outbox's own queue, and has overdue messages sent
-again.
+"""Reads receipts from the Outbox's own queue, and marks overdue messages for resending.
 
-A task verifies receipts as they arrive. The relay's own loop commits them, and only then are they
-acked.
+A task verifies receipts as they arrive. The relay's loop commits them, and only then acks them.
 """
 
 from __future__ import annotations
@@ -41,7 +39,9 @@ if TYPE_CHECKING:
 _PREFETCH: Final = 64
 _PRUNE_INTERVAL: Final = 60.0
 _REVIEWED_TOGETHER: Final = 4
-"""Routes in one round. Their messages leave half of the round's batches to other routes."""
+"""How many routes one round reviews. Their resent messages then leave half of the round's batches
+to other routes.
+"""
 
 _log = get_logger("client")
 
@@ -51,13 +51,15 @@ class RelayClient(NamedTuple):
 
     context: ClientContext
     receiver: Callable[..., Receiver]
-    """`Client.receiver`."""
+    """The client's method `Client.receiver`."""
     speaks_for: Callable[[str, str], Awaitable[bool]]
-    """That of the client's `KeyCache`."""
+    """The method `KeyCache.speaks_for` of the client's key cache."""
 
     def confirmed_now_ms(self) -> int:
-        """The time if the broker's clock agrees, otherwise 0. A wrong clock alone must not expire
-        messages."""
+        """Return the current time if the broker's clock agrees, and otherwise 0.
+
+        A wrong local clock alone must not expire messages.
+        """
         if (broker_clock := self.context.connection.broker_clock) is None:
             return 0
         try:
@@ -79,10 +81,12 @@ class ReceiptTracker:
         state: RelayState,
         wake: Callable[[], None],
     ) -> None:
-        """`in_thread` calls a function in the tables' thread. `wake`: there is work for `work`."""
+        """Create the tracker. `in_thread` calls a function in the tables' thread, and `wake` tells
+        the relay that it has work.
+        """
         self.token = state.token
         self.ignored = 0
-        """Receipts that were not valid."""
+        """The number of receipts that were ignored as invalid."""
         self._client = client
         self._context = client.context
         self._tables = tables
@@ -135,8 +139,10 @@ class ReceiptTracker:
     # --- in the relay's loop --------------------------------------------------------------------
 
     async def notice_loss(self) -> bool:
-        """If the broker has another store, have all that awaits a receipt sent again, and return
-        True."""
+        """Check whether the broker has lost its data, which shows as a new store id.
+
+        If so, mark all messages without a receipt for resending, and return True.
+        """
         connection = self._compared = self._context.connection.current
         store = connection.hello.store_id.encode().hex() if connection is not None else ""
         if not self.started or store in ("", self._store):
@@ -144,7 +150,8 @@ class ReceiptTracker:
         lost = bool(self._store)
         if lost and not self._schedule.accepts_loss(self._loop.time()):
             return False
-        if lost:  # first, so that the next relay repeats it after a crash
+        # Do this before saving the new store id, so that the next relay repeats it after a crash.
+        if lost:
             await self._retry_holding()
         await self._write(overdue.use_store(store, lost=lost))
         self._store, self._review_at = store, 0.0
@@ -155,19 +162,23 @@ class ReceiptTracker:
         return lost
 
     async def _retry_holding(self) -> None:
-        """Send the rejected messages that hold their keys again. The lost store had their dead
-        letters, or the "done" of their redrives, and without either those keys would not go on."""
+        """Resend the rejected messages that hold their keys.
+
+        The broker has lost their dead letters, or the "done" receipts of their redrives. Without
+        either, those keys would stay blocked.
+        """
         read = self._tables.database.read
         holding = await self._in_thread(read, rejected_messages.holding(now_ms()))
         for number, some in enumerate(key_order.pages(list(holding.items()))):
             if number:
-                await asyncio.sleep(BULK_PAUSE)  # the application's writers get their turn
+                await asyncio.sleep(BULK_PAUSE)  # let the application take the write lock
             await self._write(rejected_messages.send_again(dict(some), now_ms()))
 
     @property
     def may_have_missed_loss(self) -> bool:
         """Whether a batch that is sealed now may reach a store that `notice_loss` has not seen."""
-        if not self.started or self._context.connection.closed:  # then sending ends the relay
+        # On a closed client, sending ends the relay.
+        if not self.started or self._context.connection.closed:
             return False
         return self._compared is None or self._compared is not self._context.connection.current
 
@@ -188,13 +199,15 @@ class ReceiptTracker:
 
     @property
     def is_review_due(self) -> bool:
-        """Whether `review` would look at the tables now."""
+        """Whether `review` would query the tables now."""
         return self.started and (self.is_reviewing or self._loop.time() >= self._review_at)
 
     @contextmanager
     def saving(self) -> Iterator[Operation[None]]:
-        """Yield the operation that settles the receipts which have arrived. The block commits it,
-        and then they are acked."""
+        """Yield the operation that settles the receipts that have arrived.
+
+        The caller's block must commit the operation. The receipts are acked after the block.
+        """
         arrived, keyed, counts = self._arrived.copy(), self.awaited_by_keys.copy(), []
 
         def settle() -> Operation[None]:
@@ -209,7 +222,8 @@ class ReceiptTracker:
         del self._arrived[: len(arrived)], self.awaited_by_keys[: len(keyed)]
         for ((said, _, _), message), count in zip(arrived, counts, strict=True):
             message.ack()
-            # A receiver's word for the future must not make every later message look lost.
+            # A receiver may claim to have reached a time in the future. That must not make every
+            # later message look lost.
             if said.reached_ms <= now_ms() or count:
                 self._schedule.receipt(
                     (said.queue, said.receiver),
@@ -219,7 +233,9 @@ class ReceiptTracker:
                 )
 
     def _release_keys(self, settled: list[VerifiedReceipt]) -> Operation[None]:
-        """Let the keys go on that waited for these receipts, and look at no other receiver's."""
+        """Unblock the keys that waited for these receipts, without reading other receivers'
+        entries.
+        """
         by_destination: defaultdict[Destination, list[bytes]] = defaultdict(list)
         for said, _, _ in settled:
             bases = (each.base_id for each in said.ranges)
@@ -229,9 +245,11 @@ class ReceiptTracker:
             yield from self._tables.keys.answered(keyed, routes)
 
     async def review(self, is_held: Callable[[int], bool]) -> list[tuple[int, int, CipherMQError]]:
-        """Have overdue messages sent again, if it is time to look. `is_held`: whether the broker
-        refuses a route's batches. Returns the routes with messages that have failed, how many, and
-        why."""
+        """Mark overdue messages for resending, if a review is due.
+
+        `is_held` tells whether a route's batches are blocked. Returns (route, number of messages,
+        error) for the messages that have failed.
+        """
         if not self._overdue:
             self._overdue.extend(await self._find_overdue(is_held))
         if not (count := min(len(self._overdue), _REVIEWED_TOGETHER)):
@@ -304,7 +322,7 @@ class ReceiptTracker:
                 await self.prepare()
                 async with self._client.receiver(
                     self._queue,
-                    name="relay",  # it replaces that of a relay which has frozen
+                    name="relay",  # with a fixed name, this consumer replaces a frozen relay's
                     prefetch=_PREFETCH,
                     routes=[f"queue:{self._queue}"],
                     max_size=MAX_RECEIPT,
@@ -336,10 +354,12 @@ class ReceiptTracker:
     async def _verified(self, data: bytes) -> VerifiedReceipt:
         receipt = receipts.verify(data, self._context.identity.verifier, now_ms())
         said = receipt.said
-        # A sender chooses its ids, so another could have got a genuine receipt for ours.
+        # Senders choose their own message ids, so another sender could have obtained a genuine
+        # receipt for the same ids as ours.
         if said.sender != self._context.name:
             raise ReceiptInvalid(f"it is for messages of {said.sender!r}")
-        # Checked before the group: a stranger must not make this client fetch records.
+        # Check this before the group's membership, so that an arbitrary signer can't make this
+        # client fetch key records.
         if (said.queue, said.receiver) not in self._tables.reader.destinations:
             raise ReceiptInvalid(f"nothing was sent to {said.receiver!r} in {said.queue!r}")
         try:

@@ -1,6 +1,6 @@
 """Reads an Outbox's rows for its relay: verifies and decrypts them, and groups them into batches.
 
-Nothing that a batch is made of comes from the database unverified, if the Outbox is encrypted.
+If the Outbox is encrypted, everything that goes from the database into a batch is verified first.
 """
 
 from __future__ import annotations
@@ -43,11 +43,14 @@ from ciphermq.protocol.numbering import MAX_RUNS
 # ruff: noqa: S608 - only numbers are put into statements
 
 UNUSED_KEY_KEPT: Final = 7 * limits.DAY  # limit
-"""How long an Outbox keeps a data key without rows: an open transaction may have some."""
+"""How long an Outbox keeps a data key that no row uses, because an uncommitted transaction may have
+rows under it.
+"""
 
 _SEARCH_PAUSE: Final = 10
-"""No index leaves skipped rows out. So after a search that has found only those, a route is not
-searched for this many times as long as the search took."""
+"""No index leaves skipped rows out, so searching through them can be slow. After a search that has
+found no other rows, the route is not searched again for this many times the search's duration.
+"""
 
 _COLUMNS: Final = (
     "seq, route, count, expires_ms, due_ms, id, data_key, receipts, unsettled, first_number,"
@@ -63,12 +66,12 @@ _log = get_logger("client")
 
 
 class StoredRow(BatchItem):
-    """Messages that were added together."""
+    """A row of the Outbox, with the messages that were added together."""
 
     __slots__ = ("attempts", "data", "first", "id", "key_id", "receipts", "route", "seq", "skip")
 
     def __init__(self, columns: Sequence[Any]) -> None:
-        """`columns`: `_COLUMNS`, and the body or None."""
+        """Read the values of `_COLUMNS`, followed by the body or None."""
         seq, route, count, expires_ms, due_ms, base_id, key_id, receipts, *rest = columns
         unsettled, first, attempts, size, data, *_ = rest
         super().__init__(size - body.HEAD_SIZE, expires_ms, count, due_ms)
@@ -76,20 +79,21 @@ class StoredRow(BatchItem):
         self.route: int = route
         self.id: bytes = base_id or b""
         self.key_id: bytes | None = key_id
-        """None: the row is plaintext."""
+        """The id of the row's data key, or None if the row is plaintext."""
         self.receipts = bool(receipts)
         self.first: int = first
         self.attempts: int = attempts
         self.data: bytes = data or b""
         self.skip: Bitmap = 0
-        """Its messages that are not to be sent any more."""
+        """The bitmap of the row's messages that must no longer be sent."""
         if key_id is not None and 0 < count <= limits.MAX_BATCH_MESSAGES:
             self.skip = bitmap.full(count) & ~int.from_bytes(unsettled or b"", "little")
 
     @property
     def kind(self) -> tuple[bool, bool, bool]:
-        """What the rows of a batch have in common: they are encrypted, ask for receipts, and are
-        not sent whole for the first time."""
+        """What all rows of a batch must have in common: whether they are encrypted, whether they
+        ask for receipts, and whether they are resent or sent only in part.
+        """
         return self.key_id is not None, self.receipts, bool(self.attempts or self.skip)
 
 
@@ -101,7 +105,7 @@ class WaitingMessages(NamedTuple):
     expires_ms: int = 0
     due_ms: int = 0
     is_last: bool = False
-    """No row of the route waits behind them."""
+    """Whether no other row of the route is waiting behind these rows."""
     error: CipherMQError | None = None
 
     @property
@@ -111,11 +115,11 @@ class WaitingMessages(NamedTuple):
 
     @property
     def messages(self) -> int:
-        """How many are to be delivered."""
+        """The number of messages to be delivered."""
         return sum(row.count - row.skip.bit_count() for row in self.rows)
 
     def body(self) -> Body:
-        """The batch's plaintext. A skipped message only holds its place."""
+        """Build the batch's plaintext. A skipped message is replaced by an empty placeholder."""
         if len(self.rows) == 1 and not self.rows[0].skip:
             return Body(self.rows[0].data)
         return Body.of(
@@ -130,7 +134,7 @@ class WaitingMessages(NamedTuple):
 
 
 class RowReader:
-    """One relay's access to rows and their keys."""
+    """Reads, verifies and decrypts rows for one relay."""
 
     def __init__(
         self,
@@ -140,10 +144,14 @@ class RowReader:
         *,
         encrypted: bool,
     ) -> None:
-        """`routes` is filled here. `encrypted`: whether a row of plaintext is always refused, and
-        not only while the Outbox has a data key."""
+        """Create a reader, which fills the caller's `routes` as it reads them.
+
+        With `encrypted`, plaintext rows are always refused. Otherwise they are refused only while
+        the Outbox has a data key.
+        """
         self.destinations: dict[Destination, frozenset[int]] = {}
-        """The numbers of the `routes` to each destination. Other threads may look one up."""
+        """The numbers of the routes to each destination. Other threads may look up a
+        destination."""
         self.skipped: dict[bytes, CipherMQError] = {}
         """The data keys of `foreign_rows`, each with the reason why it can't be opened."""
         self._search_at: dict[int, float] = {}
@@ -155,18 +163,18 @@ class RowReader:
         self._warned = False
 
     def forget(self) -> None:
-        """Drop all that is known by a number: a restore gives those to other routes and rows."""
+        """Drop the cached routes and skipped keys, because a restore can reassign their numbers."""
         self._routes.clear()
         self.destinations.clear()
         self.skipped = {}
 
     def read_routes(self, number: int | None = None) -> None:
-        """Read one route, or all."""
+        """Read the route with this number into the cache, or all routes if `number` is None."""
         which = "" if number is None else f" WHERE id = {number:d}"
         for found, to, exchange, key in self._database.read(
             query(f"SELECT id, receivers, exchange, routing_key FROM ciphermq_outbox_route{which}")
         ):
-            with suppress(UsageError):  # its rows don't verify
+            with suppress(UsageError):  # the rows of a malformed route will fail verification
                 route = self._routes[found] = Route(to.split(","), exchange, key)
                 for where in destinations(route):
                     self.destinations[where] = self.destinations.get(where, frozenset()) | {found}
@@ -177,7 +185,8 @@ class RowReader:
         return self._encrypted or bool(self._database.read(keys))
 
     def first_skipped(self) -> CipherMQError | None:
-        """The error of the oldest skipped row that is still there."""
+        """Return the error of the oldest skipped row that still exists, or None if there is
+        none."""
         if not self.skipped:
             return None
         oldest = f"SELECT {_COLUMNS}, NULL FROM {_WAITING} WHERE data_key = ANY ($1::bytea[])"
@@ -187,7 +196,8 @@ class RowReader:
         return None
 
     def next_batches(self, route: int, batches: int) -> list[WaitingMessages]:
-        """A route's oldest rows that are to be sealed, for up to `batches` batches."""
+        """Return a route's oldest rows that must be sealed, grouped into at most `batches`
+        batches."""
         if route not in self._routes:
             self.read_routes(route)
         rows, are_all, has_keys = self._search(route, batches)
@@ -215,11 +225,11 @@ class RowReader:
             except CipherMQError as error:
                 if isinstance(error, IdentityError) and self._skips(row, error):
                     continue
-                # It may open later, and no later row may overtake it.
+                # This row may become readable later, so stop here: no later row may overtake it.
                 refused.append(WaitingMessages(route, [row], error=_held(row, error)))
                 are_all = False
                 break
-        # Grouped anew: what was read first, without the bodies, is not verified.
+        # Group the rows again, because the first grouping used columns that were not yet verified.
         groups = _grouped(opened, batches)
         found = [
             WaitingMessages(route, each.items, each.expires_ms, each.due_ms) for each in groups
@@ -238,7 +248,9 @@ class RowReader:
         return rows, are_all, has_keys
 
     def _skips(self, row: StoredRow, error: IdentityError) -> bool:
-        """Skip all rows under this row's data key, if another identity has added them."""
+        """If another identity has added this row, skip all rows under its data key, and return
+        True.
+        """
         key_id = row.key_id or b""
         if not foreign_rows.is_foreign(self._sealed_key(key_id) or b"", self._identity):
             return False
@@ -257,7 +269,9 @@ class RowReader:
         return True
 
     def _database_argument(self) -> str:
-        """Name the Outbox in a command. PostgreSQL's address may have a password."""
+        """Return the argument that names this Outbox in a suggested command. For PostgreSQL it is a
+        placeholder, because the address may contain a password.
+        """
         place = self._database.place
         if os.path.isfile(place):  # noqa: PTH113 - this never raises
             return shlex.quote(str(Path(place).absolute()))
@@ -297,10 +311,10 @@ class RowReader:
     # --- new keys -----------------------------------------------------------------------------
 
     def outdated_keys(self, confirmed_ms: int = 0) -> list[tuple[bytes, str]]:
-        """The data keys whose rows would be lost with a former sealing key or certificate.
+        """Return the data keys that depend on a former sealing key or certificate.
 
-        Each comes with a table that has such rows. This also deletes the keys that have had no rows
-        for long, and the payloads that are not needed or have expired by `confirmed_ms`.
+        Each key comes with a table that has rows under it. This method also deletes the keys that
+        have long been unused, and the payloads that are unneeded or have expired by `confirmed_ms`.
         """
         outdated = []
         for key_id, table in self._database.write(_used_keys(confirmed_ms)):
@@ -310,13 +324,15 @@ class RowReader:
             except StoreError:
                 raise
             except CipherMQError:
-                continue  # it is reported when one of its rows is to be sent
+                continue  # the error is reported when a row under this key is due to be sent
         return outdated
 
     def rewrite(self, key_id: bytes, after: int, table: str = _WAITING) -> int | None:
-        """Encrypt the next rows of that key under a present one. Returns the last one's `seq`, or
-        None if there was none after `after`."""
-        # Only a waiting row has both of these.
+        """Re-encrypt the next few rows of the data key `key_id` under the current data key.
+
+        Returns the last row's `seq`, or None if the key has no rows after `after`.
+        """
+        # Only the waiting table has both `unsettled` and `attempts`, and neither is needed here.
         columns = _COLUMNS.replace("unsettled", "NULL::bytea").replace("attempts", "0")
         found = self._database.read(
             query(
@@ -339,7 +355,9 @@ class RowReader:
 
 
 def _held(row: StoredRow, error: CipherMQError) -> CipherMQError:
-    """`error`, with the id that `Outbox.cancel` takes."""
+    """Return a copy of `error` that names the row, by the id that `Outbox.cancel` takes if it has
+    one.
+    """
     which = f"with message {ids.message_id(row.id, 0)}" if row.id else f"number {row.seq}"
     return type(error)(f"the outbox's row {which} can't be sent: {error}")
 
@@ -347,16 +365,19 @@ def _held(row: StoredRow, error: CipherMQError) -> CipherMQError:
 def _oldest(
     route: int, batches: int, skipped: list[bytes]
 ) -> Operation[tuple[list[StoredRow], bool, bool]]:
-    """Such rows, whether they are all, and whether the Outbox has a data key.
+    """Read a route's oldest rows to be sealed, enough for `batches` batches.
 
-    A row may have 1 MiB, so only the first page comes with bodies, and only with small ones.
+    Returns the rows, whether they are all that are waiting, and whether the Outbox has a data key.
+    A body can be 1 MiB, so the search fetches only the small bodies of its first page. The other
+    bodies are read once the rows are chosen.
     """
     page, has_keys = _FIRST_PAGE, "EXISTS (SELECT 1 FROM ciphermq_outbox_key)"
     condition = f"AND {foreign_rows.not_among(3)}" if skipped else ""
     while True:
         to_send = (
             f"SELECT {_COLUMNS}, CASE WHEN length(body) < $2::int THEN body END, {has_keys}"
-            # With `route =`, PostgreSQL may search the primary key through all rows that were sent.
+            # Use BETWEEN, because with `route =` PostgreSQL may scan the primary key through all
+            # rows that were already sent.
             " FROM ciphermq_outbox_waiting WHERE route BETWEEN $1::bigint AND $1::bigint"
             f" AND again_ms = 0 {condition}"
         )
@@ -387,8 +408,8 @@ def _grouped(rows: Iterable[StoredRow], batches: int) -> list[BatchGroup[StoredR
     groups: list[BatchGroup[StoredRow]] = []
     taken: set[bytes] = set()
     for row in rows:
-        # A row that was copied in the database goes into another batch: receivers refuse one that
-        # has an id twice.
+        # Receivers refuse a batch that has an id twice. So a row that was duplicated in the
+        # database starts a new batch.
         if not (
             groups
             and groups[-1].items[0].kind == row.kind
@@ -412,9 +433,11 @@ def _used_keys(confirmed_ms: int) -> Operation[list[tuple[bytes, str]]]:
     else:
         _log.warning("the outbox's tables are not migrated", reason=failed_payloads.NOT_MIGRATED)
         unpinned = (
-            f" AND made_ms <> {failed_payloads.PINNED_MS}"  # another role may have retained rows
+            # Another role may be able to use the retained table, and may have rows under pinned
+            # keys.
+            f" AND made_ms <> {failed_payloads.PINNED_MS}"
         )
-    # These keys were pinned, or are from a clock that was ahead.
+    # Reset `made_ms` if it is in the future: the key is no longer pinned, or a clock was ahead.
     yield Sql(f"UPDATE ciphermq_outbox_key SET made_ms = {now:d} WHERE made_ms > {now:d}{unpinned}")
     yield Sql(
         f"DELETE FROM ciphermq_outbox_key WHERE made_ms < $1::bigint{unpinned}"

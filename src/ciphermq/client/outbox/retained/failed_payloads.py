@@ -1,10 +1,11 @@
 """The encrypted payloads of failed messages, which `Outbox.retry` sends again.
 
-A row that fails is copied to `ciphermq_outbox_retained`, unless its time to live is over. It stays
-while an entry of `ciphermq_outbox_failed` with its id and route is not cancelled.
+A row that fails is copied to `ciphermq_outbox_retained`, unless it has expired. The copy stays as
+long as `ciphermq_outbox_failed` has an entry with its id and route that is not cancelled.
 
-The table has no version, so that processes of 2.0.0b2 can share the Outbox. It may be missing, and
-those processes delete failed entries without their payloads, which `sweep` then finds.
+The table is not part of a schema version, so that processes of 2.0.0b2 can share the Outbox. The
+table may therefore be missing. Those processes also delete failed entries and leave their payloads
+behind, which `sweep` removes later.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from ciphermq.protocol.bitmap import Bitmap
 
 
 def find_table(name: str, *, usable: bool = False) -> str:
-    """The query for a table without a version beside the Outbox's others, in PostgreSQL.
+    """Return the PostgreSQL query that finds an unversioned table in the Outbox's schema.
 
-    A role that was granted its rights table by table has none on a new table, and must go on
-    working. So with `usable`, the query finds only a table that the role may read.
+    A role that was granted its rights table by table has no rights on a new table, and must keep
+    working. So with `usable`, the query finds the table only if the role may read it.
     """
     return (
         f"SELECT 1 FROM pg_catalog.pg_class WHERE relname = '{name}' AND relnamespace"
@@ -43,13 +44,14 @@ NOT_MIGRATED: Final = (
 )
 
 PINNED_MS: Final = 1 << 62
-"""The `made_ms` of a data key with retained rows. A relay of 2.0.0b2 would otherwise delete the key
-as old and unused."""
+"""The `made_ms` of a data key with retained rows. This time in the far future keeps a relay of
+2.0.0b2 from deleting the key as old and unused.
+"""
 
 _COLUMNS: Final = "route, count, expires_ms, due_ms, receipts, first_number, id, data_key, body"
 
 MAY_BE_SENT: Final = f"f.code NOT IN ('cancelled', '{RowForged.code}', '{SenderRevoked.code}')"
-"""The condition on the reason of a failed entry ``f``."""
+"""The SQL condition that the error code of the failed entry ``f`` allows resending."""
 
 _RETRYABLE: Final = MAY_BE_SENT + (
     " AND EXISTS (SELECT 1 FROM ciphermq_outbox_retained k WHERE k.id = f.id AND k.route = f.route"
@@ -58,29 +60,32 @@ _RETRYABLE: Final = MAY_BE_SENT + (
 
 
 def has_table() -> Operation[bool]:
-    """Whether the table can be used. Nothing caches that, so a migration needs no restart."""
+    """Return whether the table can be used. This is not cached, so a migration needs no restart."""
     return bool((yield Sql(FIND_USABLE_TABLE)))
 
 
 def retryable(now_ms: int) -> Operation[str]:
-    """The condition for the failed entries ``f`` that can be sent again."""
+    """Return the SQL condition for the failed entries ``f`` that can be resent."""
     return _RETRYABLE.format(now_ms=now_ms) if (yield from has_table()) else "1 = 0"
 
 
 def retain(condition: str, now_ms: int) -> Operation[None]:
-    """Copy such waiting rows, which are about to fail."""
+    """Retain the payloads of the waiting rows that match `condition`, before those rows fail."""
     if not (yield from has_table()):
         return
-    # The row's own expiry decides, not the error: a broker can claim that anything has expired.
+    # Go by the row's own expiry, not by the error, because a broker can claim that anything has
+    # expired.
     rows = (
         f"FROM ciphermq_outbox_waiting WHERE {condition} AND id IS NOT NULL"
         f" AND data_key IS NOT NULL AND (expires_ms = 0 OR expires_ms > {now_ms:d})"
     )
-    # Each `retry` of a part of a row makes a copy of it, and PostgreSQL refuses two in one insert.
+    # Each `retry` of a part of a row makes a copy of the row, and PostgreSQL refuses to upsert the
+    # same key twice in one statement. So only the first copy is selected.
     yield Sql(
         f"INSERT INTO ciphermq_outbox_retained (attempts, {_COLUMNS})"
         f" SELECT attempts, {_COLUMNS} FROM ciphermq_outbox_waiting"
-        # With `GROUP BY id` or `ORDER BY seq`, PostgreSQL may read a whole index for its order.
+        # `substr` and `+ 0` hide the columns from the planner. With a plain `GROUP BY id` or `ORDER
+        # BY seq`, PostgreSQL may read a whole index to get that order.
         f" WHERE {condition} AND seq + 0 IN (SELECT min(seq) {rows} GROUP BY substr(id, 1), route)"
         " ORDER BY seq + 0"
         " ON CONFLICT (id, route) DO UPDATE SET attempts = 1"
@@ -91,8 +96,9 @@ def retain(condition: str, now_ms: int) -> Operation[None]:
 
 
 def restore(base: bytes, route: int, bits: Bitmap) -> Operation[None]:
-    """Make these messages of a retained row wait again. The relay verifies it like any other."""
-    # One attempt stays counted: a row that was sent keeps its numbers, and is marked as a repeat.
+    """Put these messages of a retained row back for sending. The relay verifies the row as
+    usual."""
+    # A row that was sent before gets `attempts` 1, so it keeps its numbers and is marked as resent.
     yield Sql(
         f"INSERT INTO ciphermq_outbox_waiting (attempts, settled, unsettled, {_COLUMNS})"
         f" SELECT CASE WHEN attempts > 0 THEN 1 ELSE 0 END, count - $1::bigint, $2::bytea,"
@@ -102,13 +108,13 @@ def restore(base: bytes, route: int, bits: Bitmap) -> Operation[None]:
 
 
 def release(bases: list[bytes] | None = None) -> Operation[None]:
-    """Delete the payloads that no failed entry needs: those with these ids, or all."""
+    """Delete the payloads that no failed entry needs. With `bases`, check only those ids."""
     if not (yield from has_table()):
         return
     unneeded = (
         "DELETE FROM ciphermq_outbox_retained AS k WHERE NOT EXISTS (SELECT 1"
         " FROM ciphermq_outbox_failed f WHERE f.id = k.id AND f.route = k.route"
-        " AND f.code <> 'cancelled' AND f.count > 0)"  # see `key_holds` for the count
+        " AND f.code <> 'cancelled' AND f.count > 0)"  # a hold has the count 0
     )
     named = f"{unneeded} AND k.id = ANY ($1::bytea[])"
     yield Sql(unneeded) if bases is None else Sql(named, bases)

@@ -1,15 +1,16 @@
 """The encrypted payloads that an Outbox keeps after their receipts, for `Outbox.resend`.
 
 With `Receipts.keep_payloads`, a row is copied to `ciphermq_outbox_kept` when a receipt names it. A
-rejection counts too, since a redrive may turn it into a "done". `rejected_messages` keeps its rows
-here also without that setting. ::
+rejection counts too, because a redrive may turn it into a "done". `rejected_messages` keeps its
+rows here even without that setting. ::
 
     added      the row's `seq` while it waited, which orders the rows of one millisecond
     at_ms      the time of its latest receipt. It is deleted together with that receipt
     receipts   1, or 2 if its message had a hold: see `key_holds`
 
-Both tables have no version, so that relays of 2.0.0b3 can share the Outbox. Those delete a data key
-that has no waiting or failed rows, so `ciphermq_outbox_kept_key` has a copy of each.
+Neither table is part of a schema version, so that relays of 2.0.0b3 can share the Outbox. Those
+relays delete a data key that has no waiting or failed rows, so `ciphermq_outbox_kept_key` holds a
+copy of each data key that kept rows need.
 """
 
 from __future__ import annotations
@@ -41,30 +42,38 @@ _HAS_ROWS: Final = (
     f"coalesce((SELECT data_key FROM {TABLE} r WHERE r.data_key >= k.id ORDER BY data_key LIMIT 1)"
     " = k.id, 1 = 0)"
 )
-"""With EXISTS, PostgreSQL may read a week's rows for each key."""
+"""The SQL condition that the data key ``k`` has kept rows. It avoids EXISTS, for which PostgreSQL
+may read a whole week's rows for each key.
+"""
 
 USED_KEYS: Final = f"SELECT id, sealed FROM {KEY_TABLE} k WHERE {_HAS_ROWS}"
 
 
 def has_table() -> Operation[bool]:
-    """Whether the tables can be used. Nothing caches that, so a migration needs no restart."""
+    """Return whether the tables can be used. This is not cached, so a migration needs no
+    restart."""
     return bool((yield Sql(FIND_USABLE_TABLE)))
 
 
 def keep(
     waiting: Sequence[int], failed: Sequence[int], redriven: Sequence[bytes], now_ms: int
 ) -> Operation[None]:
-    """Keep the rows that a receipt is about to settle: waiting rows and failed entries by their
-    `seq`, and by their ids the kept rows in which a "done" replaces a rejection."""
+    """Keep the payloads of the rows that a receipt is about to settle.
+
+    `waiting` and `failed` have the `seq` of waiting rows and of failed entries. `redriven` has the
+    ids of kept rows in which a "done" replaces a rejection. Those rows only get a new time.
+    """
     if redriven:
         those = "WHERE id = ANY ($1::bytea[])"
         yield Sql(f"UPDATE {TABLE} SET at_ms = $2::bigint {those}", list(redriven), now_ms)
     if waiting:
-        # A `retry` or `resend` of a part of a row makes a copy, and PostgreSQL refuses two at once.
+        # A `retry` or `resend` of a part of a row makes a copy of the row, and PostgreSQL refuses
+        # to upsert the same key twice in one statement. So only the first copy is selected.
         rows = (
             "FROM ciphermq_outbox_waiting WHERE seq IN (SELECT min(seq)"
             " FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::bigint[])"
-            # With `GROUP BY id`, PostgreSQL may read the whole index by id for its order.
+            # With a plain `GROUP BY id`, PostgreSQL may read the whole index by id to get that
+            # order.
             " GROUP BY substr(id, 1), route)" + and_among("seq", "$1::bigint[]")
         )
         yield from _copy("seq", rows, waiting, now_ms)
@@ -93,13 +102,15 @@ def _copy(added: str, rows: str, seqs: Sequence[int], now_ms: int) -> Operation[
 
 
 def restore(rows: Mapping[int, Bitmap]) -> Operation[set[int]]:
-    """Make these messages of kept rows wait again, in this order. The relay verifies each like any
-    other. Returns the `seq` of the rows that were not deleted meanwhile."""
+    """Put these messages of kept rows back for sending, in the given order.
+
+    The relay verifies each row as usual. Returns the `seq` of the kept rows that still existed.
+    """
     found = yield Sql(
         f"SELECT seq, id, route FROM {TABLE} WHERE seq = ANY ($1::bigint[])", list(rows)
     )
     yield from recovered.note((base, route) for _, base, route in found)
-    # With one attempt counted, a row keeps its numbers and is marked as a repeat.
+    # Each row gets `attempts` 1, so it keeps its numbers and is marked as resent.
     insert = (
         f"INSERT INTO ciphermq_outbox_waiting (attempts, receipts, settled, unsettled, {_COLUMNS})"
         f" SELECT 1, 1, count - messages, bits, {_COLUMNS} FROM unnest($1::bigint[], $2::bigint[],"
@@ -115,7 +126,8 @@ def restore(rows: Mapping[int, Bitmap]) -> Operation[set[int]]:
 
 
 def restore_keys(now_ms: int) -> Operation[None]:
-    """Put back the data keys that an older relay has deleted, and drop the copies without rows."""
+    """Restore the data keys that an older relay has deleted, and drop key copies that no row
+    uses."""
     yield Sql(f"DELETE FROM {KEY_TABLE} AS k WHERE NOT {_HAS_ROWS}")
     yield Sql(
         "INSERT INTO ciphermq_outbox_key (id, sealed, made_ms) SELECT id, sealed, $1::bigint"
@@ -125,7 +137,7 @@ def restore_keys(now_ms: int) -> Operation[None]:
 
 
 def add_key(key_id: bytes, sealed: bytes) -> Operation[None]:
-    """Keep a copy of a data key under which kept rows are encrypted anew."""
+    """Store a copy of the data key under which kept rows are being re-encrypted."""
     yield Sql(
         f"INSERT INTO {KEY_TABLE} (id, sealed) VALUES ($1::bytea, $2::bytea)"
         " ON CONFLICT DO NOTHING",

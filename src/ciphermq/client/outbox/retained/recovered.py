@@ -1,8 +1,8 @@
-"""Keeps the messages that `retry` or `resend` has brought back from filling an Outbox.
+"""Keeps the messages that `retry` or `resend` has brought back from counting as a full Outbox.
 
-Such a row looks like any other, and a column would need a migration. But an id begins with its
-time, so each route has a mark: the time of its newest recovered message. `capacity` counts only
-later ones.
+A recovered row looks like any other row, and a new column would need a migration. But an id begins
+with its creation time. So each route has a mark with the time of its newest recovered message, and
+`capacity` counts only later messages.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from ciphermq.client.outbox import marks
 
 
 def note(rows: Iterable[tuple[bytes, int]]) -> Operation[None]:
-    """The rows with these ids and routes wait again. The caller has the relay's lock."""
+    """Record that the rows with these ids and routes are recovered. The caller has the relay's
+    lock.
+    """
     newest = {route: base for base, route in sorted(rows)}
     for route, base in newest.items():
         name = marks.RECOVERED.format(route)
@@ -24,7 +26,8 @@ def note(rows: Iterable[tuple[bytes, int]]) -> Operation[None]:
 
 
 def counted_from(route: int) -> Operation[bytes]:
-    """A bound above the ids of a route's recovered messages; empty if it has had none."""
+    """Return a bound above the ids of a route's recovered messages, or empty bytes if it has
+    none."""
     added_ms = yield from marks.read(marks.RECOVERED.format(route))
     if not isinstance(added_ms, int) or not 0 < added_ms < 2**48 - 1:
         return b""

@@ -97,7 +97,7 @@ class Outbox(OutboxBase):
         keys = None if identity is None else adding_key(identity)
         policy = receipts_policy(receipts, identity)
         if keys is not None:
-            keys.get()  # not later, while the database is locked
+            keys.get()  # make the data key now, not later while the database is locked
         db = self._db = SqliteStore(
             where,
             name="outbox",

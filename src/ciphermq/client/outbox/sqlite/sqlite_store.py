@@ -33,11 +33,15 @@ T = TypeVar("T")
 
 _BULK_SPELL: Final = 0.5
 BULK_PAUSE: Final = 0.12
-"""SQLite has no queue for its write lock: a connection that waits tries again every 0.1 s."""
+"""Seconds for which a bulk write pauses, so that others can get SQLite's write lock. SQLite has no
+queue for that lock: a waiting connection just tries again every 0.1 s.
+"""
 
 
 class SqliteOutboxStore(OutboxStore[SqliteStore]):
-    """It keeps no connection itself, so that the threads of a service can share one data key."""
+    """An Outbox's tables in SQLite. The store holds no connection itself, so that the threads of a
+    service can share one store, and so one data key.
+    """
 
     def __init__(
         self,
@@ -47,13 +51,15 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
         receipts: Receipts | None,
         now: Callable[[], float] | None = None,
     ) -> None:
-        """`connect` gives the connection for `read` and `write`. No `path`: it is in memory."""
+        """Create a store. `connect` provides the connection for `read` and `write`. `path` is None
+        for a database in memory.
+        """
         super().__init__(keys, receipts, now)
         self._path = path
         self._connect = connect
 
     def file(self) -> Path:
-        """The database's file. Raises `UsageError` if it has none."""
+        """Return the database's file, or raise `UsageError` if the database is in memory."""
         if self._path is None:
             raise UsageError("an Outbox in memory can't be relayed: a crash would lose it")
         return self._path
@@ -97,7 +103,8 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
         added = 0
         with db.joined():
             number = perform_on(db, _stored_route(addition.routes[0]))
-            # One process that lacks `identity` must not write plaintext among encrypted rows.
+            # A process that was started without `identity` must not add plaintext to an encrypted
+            # Outbox.
             if db.ask("SELECT 1 FROM ciphermq_outbox_key LIMIT 1"):
                 raise UsageError(
                     f"the outbox {db.place} is encrypted, and this message would not be: open "
@@ -115,7 +122,7 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
         return added
 
     def encrypt_waiting(self) -> int:
-        """See `Outbox.encrypt_waiting`."""
+        """Encrypt the plaintext rows, as `Outbox.encrypt_waiting` describes."""
         return self.write(self._encrypt_waiting(self._data_key()))
 
     def _encrypt_waiting(self, key: RowKey) -> Operation[int]:
@@ -154,7 +161,8 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
         return int(seq)
 
     def _require_order_table(self) -> Operation[None]:
-        if not (yield from key_order.has_table()):  # not cached: a rollback removes it again
+        # The result is not cached, because a rollback would remove the new table again.
+        if not (yield from key_order.has_table()):
             for statement in ORDER.split(";"):
                 yield Sql(statement)
 
@@ -166,7 +174,7 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
 def _stored_route(route: Route) -> Operation[int]:
     """Store a route unless it is there, and return its number."""
     names = ",".join(route.to), route.exchange, route.routing_key
-    # The write comes first: a transaction that has read can't wait for SQLite's lock.
+    # Write before reading, because a transaction that has read can't wait for SQLite's write lock.
     yield Sql(
         "INSERT OR IGNORE INTO ciphermq_outbox_route (receivers, exchange, routing_key)"
         " VALUES ($1, $2, $3)",

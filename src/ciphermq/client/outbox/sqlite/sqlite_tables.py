@@ -138,7 +138,7 @@ RETAINED: Final = """
         UNIQUE (id, route)
     )
 """
-"""A relay creates this table. It has no version, since 2.0.0b2 would refuse a higher one."""
+"""A relay creates this table. It doesn't raise the schema version, which 2.0.0b2 would refuse."""
 
 KEPT: Final = """
     CREATE TABLE IF NOT EXISTS ciphermq_outbox_kept_key (id BLOB PRIMARY KEY, sealed BLOB NOT NULL);
@@ -169,7 +169,7 @@ KEPT: Final = """
     ) WITHOUT ROWID;
     CREATE INDEX IF NOT EXISTS ciphermq_outbox_rejected_by_time ON ciphermq_outbox_rejected (at_ms)
 """
-"""The relay of an encrypted Outbox creates these tables. They have no version either."""
+"""The relay of an encrypted Outbox creates these tables. They don't raise the schema version."""
 
 ORDER: Final = """
     CREATE TABLE ciphermq_outbox_order (
@@ -184,7 +184,7 @@ ORDER: Final = """
     CREATE INDEX ciphermq_outbox_order_by_route ON ciphermq_outbox_order (route) WHERE state < 2;
     CREATE INDEX ciphermq_outbox_order_open ON ciphermq_outbox_order (digest, place) WHERE state = 1
 """
-"""The first message with a key creates this table, which has no version."""
+"""The first message with a key creates this table. It doesn't raise the schema version."""
 
 _FOUND_TABLES: Final = {
     key_order.FIND_TABLE: key_order.TABLE,
@@ -205,7 +205,10 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 @lru_cache(maxsize=64)
 def _for_sqlite(statement: str) -> tuple[str, list[int]]:
-    """The statement, and which value each ``?`` takes. Some Pythons warn of ``?1``."""
+    """Translate a statement for SQLite, and return it with the index of the value for each ``?``.
+
+    Numbered parameters such as ``?1`` are avoided, because some Python versions warn about them.
+    """
     if (table := _FOUND_TABLES.get(statement)) is not None:
         return f"SELECT 1 FROM sqlite_master WHERE name = '{table}'", []  # noqa: S608
     statement = without_hints(statement)
@@ -214,7 +217,7 @@ def _for_sqlite(statement: str) -> tuple[str, list[int]]:
 
 
 def _write_rows(store: SqliteStore, statement: Sql) -> Rows:
-    """Make a write whose ``unnest`` has all its parameters."""
+    """Run a write whose parameters are all arrays in one ``unnest``, which SQLite lacks."""
     returns = statement.text.endswith(_RETURNING)
     before, names, after = _UNNEST.split(without_hints(statement.text).removesuffix(_RETURNING))
     columns = ", ".join(f"column{n} AS {name}" for n, name in enumerate(names.split(","), 1))
@@ -230,7 +233,7 @@ def _write_rows(store: SqliteStore, statement: Sql) -> Rows:
 
 
 def _among(keys: Iterable[Any]) -> str:
-    # Not parameters, of which SQLite takes a limited number.
+    # Use literals, because SQLite limits the number of parameters.
     literals = (f"x'{key.hex()}'" if isinstance(key, bytes) else f"{key:d}" for key in keys)
     return f"IN ({', '.join(literals)})"
 
@@ -249,7 +252,7 @@ def _execute(store: SqliteStore, statement: Sql) -> Rows:
 
 
 def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
-    """Perform an operation that is written for PostgreSQL.
+    """Perform an operation that is written for PostgreSQL on a SQLite database.
 
     Casts are dropped, and arrays become lists. An insert may return its `seq`.
     """
@@ -257,10 +260,11 @@ def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
 
 
 class _Witness:
-    """Notes in the relay's lock file how far the database has come, so that a restore shows.
+    """Records the database's progress in the relay's lock file, so that a restore can be detected.
 
-    The note also names the file itself and the machine's boot, since a backup may include it. It is
-    not synced: a note that is missing or old only makes the next relay skip numbers.
+    A backup may include the lock file, so the note also identifies that file and the machine's
+    boot. The note is not synced to disk, because a missing or old note only makes the next relay
+    skip numbers.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -273,7 +277,7 @@ class _Witness:
             self.stored = os.pread(descriptor, 256, 0)
 
     def note_of(self, store: SqliteStore) -> bytes:
-        """The note for the database's present state."""
+        """Return the note for the database's current state."""
         (progress,) = store.ask(
             "SELECT (SELECT seq FROM sqlite_sequence WHERE name = 'ciphermq_outbox_sealed'),"
             " (SELECT position FROM ciphermq_outbox_source WHERE source = ?)",
@@ -282,7 +286,7 @@ class _Witness:
         return f"{self._origin} {progress}".encode().ljust(256)
 
     def write(self, note: bytes) -> None:
-        """Store a note, once its state is committed."""
+        """Store a note. Call this only after the state that it describes is committed."""
         if note != self.stored:
             self.stored = note
             with suppress(OSError):
@@ -290,16 +294,19 @@ class _Witness:
 
 
 class SqliteRelayDatabase:
-    """An `base.RelayDatabase`. The active relay is the one that has a lock on a file, which
-    ends with its process: so it needs no lease.
+    """A relay's connection to an Outbox in SQLite. It implements `store.RelayDatabase`.
 
-    A restore under a running relay gives the numbers of routes and rows to others. SQLite's
-    `.restore` raises the file's schema version, as does any other change of its tables. So each
-    operation checks that version, and the relay reads all anew if it has changed.
+    The active relay is the one that holds a file lock. The lock ends with its process, so no lease
+    is needed.
+
+    A restore under a running relay reassigns the numbers of routes and rows. SQLite's `.restore`
+    raises the file's schema version, as does any change to the tables' definitions. So each
+    operation checks that version, and the relay reloads its state if the version has changed.
     """
 
     def __init__(self, path: Path, *, standby: bool, keeps_payloads: bool = False) -> None:
-        """`standby`: whether another active relay is a reason to wait, or an error."""
+        """With `standby`, `acquire` returns False instead of raising while another relay is
+        active."""
         self.place = str(path)
         self._path = path
         self._standby = standby
@@ -311,7 +318,7 @@ class SqliteRelayDatabase:
         self._witness: _Witness | None = None
         self._inode: int | None = None
         self._schema_version: int | None = None
-        """What the active relay has found in its first operation."""
+        """SQLite's schema version, as found by the active relay's first operation."""
 
     @property
     def active(self) -> bool:
@@ -331,7 +338,7 @@ class SqliteRelayDatabase:
     def acquire(self) -> bool:
         path, self._schema_version, self.deposed = self._path, None, False
         if self._is_stale:
-            self.open()  # the file may be another one, or lack the tables without a version
+            self.open()  # the file may have been replaced, or may lack the unversioned tables
             self._is_stale = False
         try:
             if self._lock is None:
@@ -350,13 +357,14 @@ class SqliteRelayDatabase:
         return self.active
 
     def listen(self, wake: Callable[[], None]) -> None:
-        """Nothing to do: SQLite tells no process of another's commit."""
+        """Do nothing, because SQLite can't notify one process of another's commit."""
 
     async def prepare_sleep(self, has_rows: str) -> float:
         return 0
 
     def watching(self, condition: str, wake: Callable[[], None]) -> AbstractContextManager[float]:
-        return nullcontext(polling.OUTBOX_POLL)  # the relay's own poll costs little more
+        # Polling here would hardly be cheaper than the relay's own poll.
+        return nullcontext(polling.OUTBOX_POLL)
 
     def renew(self) -> None:
         if self._present_inode() not in (None, self._inode):
@@ -377,7 +385,8 @@ class SqliteRelayDatabase:
 
     def read(self, operation: Operation[T]) -> T:
         result = perform_on(self._store, operation)
-        self._check_schema_version()  # afterwards, or a restore could come in between
+        # Check after the read, or a restore could happen between the check and the read.
+        self._check_schema_version()
         return result
 
     def write(self, operation: Operation[T]) -> T:
