@@ -1,13 +1,14 @@
-"""Our tables in the application's PostgreSQL. Inbox and Outbox share this.
+"""Access to our tables in the application's PostgreSQL, shared by the Inbox and the Outbox.
 
-Their logic is written once, as generators that yield statements (`operations`). It runs on the
-application's connection and in its transaction (`application`, `drivers`), or on a connection of
-our own (`connection`, `login`). A `guard` keeps a transaction whole.
-`schema` creates the tables and checks their version, and `failures` explains a
-driver's errors. `address` reads where the database is, adds what libpq (`environment`) and
-SQLAlchemy (`engines`) would, and refuses the `settings` that it can't apply.
+Their logic is written once, as generators that yield statements (`operations`). An operation runs
+either in the application's transaction (`application`, `drivers`), or on a connection of our own
+(`connection`, `login`). The `guard` keeps the application from ending a transaction early.
 
-Nothing outlives a transaction: no session lock, setting, LISTEN or, without `prepare`, named
-statement of ours. So all of it works behind a pooler in transaction mode. The application's driver
-is never imported here before the application has done so.
+`schema` creates the tables and checks their version, and `failures` explains a driver's errors.
+`address` parses where the database is, adds the settings that libpq (`environment`) and SQLAlchemy
+(`engines`) would add, and refuses the `settings` that it can't apply.
+
+Behind a pooler, we leave no state in a session after a transaction: no lock, setting or LISTEN and,
+without `prepare`, no named statement. So everything works with a pooler in transaction mode. The
+application's driver is never imported here before the application has imported it.
 """

@@ -1,7 +1,7 @@
-"""Where the database is: a URL, libpq's ``key=value`` text, SQLAlchemy's engine, or Django's
-connection.
+"""Parses where the database is, from a URL, libpq's ``key=value`` text, SQLAlchemy's engine, or
+Django's connection.
 
-No error quotes any of it: in a malformed address, the password may be anywhere.
+No error quotes the address, because in a malformed address the password may be anywhere.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ _HOST: Final = re.compile(r"(?:\[(?P<six>[^\]]+)\]|(?P<name>[^:]*))(?::(?P<port>
 _PAIR: Final = re.compile(r"(\w+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)*))(?:\s+|$)")
 
 _PREFIXED: Final = re.compile(r"""(?:psql\s+|jdbc:|[A-Z_]+=|["'])["']?postgres(?:ql)?://""")
-"""A URL together with what a provider's console shows before it."""
+"""Matches a URL that was pasted with a prefix from a provider's console, such as ``psql``."""
 
 _RUN_TOGETHER: Final = re.compile(r"(?:password|pwd)\s*=|://", re.IGNORECASE)
-"""In a name, this shows that a wrong separator has put the rest of the address there."""
+"""Matches a name that has swallowed the rest of the address because of a wrong separator."""
 
 _FILES: Final = ("sslcert", "sslcrl", "sslkey", "sslrootcert")
 _PLACE: Final = ("dbname", "host", "port", "user")
 
 
 class DatabaseAddress:
-    """The hosts of a database, and how to log in. Its text has no password."""
+    """The hosts of a database, and how to log in. `str` of an address contains no password."""
 
     def __init__(self, where: object) -> None:
-        """Check what `where` itself says. That reads no file and no variable."""
+        """Parse and check `where` itself, without reading any file or environment variable."""
         self.engine = engines.engine_of(where)
         self.arguments: dict[str, Any] = {}
         """Keyword arguments for asyncpg, which no URL can hold."""
@@ -53,9 +53,9 @@ class DatabaseAddress:
         self._use({name: value for name, value in self._given.items() if value})
 
     def completed(self, arguments: Mapping[str, Any] | None = None) -> DatabaseAddress:
-        """The address with all that the application's library would add to it now.
+        """Return this address with the settings that the application's library would add now.
 
-        `arguments` are those that an engine gives to its driver.
+        `arguments` are the arguments that an SQLAlchemy engine passes to its driver.
         """
         full, given = copy.copy(self), dict(self._given)
         if arguments:
@@ -68,7 +68,8 @@ class DatabaseAddress:
                 rules.check(name, value, source)
                 given[name] = value
             elif not given[name] and value and name in _PLACE:
-                # libpq would take its built-in default, and asyncpg the variable.
+                # The drivers would disagree: libpq would use its built-in default, and asyncpg the
+                # environment variable.
                 raise UsageError(
                     f"`{name}` is empty in the database's address, and {source} sets it: remove one"
                 )
@@ -82,7 +83,7 @@ class DatabaseAddress:
         return full
 
     def _use(self, settings: dict[str, str]) -> None:
-        # Errors quote these names, ours and the server's.
+        # Our errors and the server's errors quote these names, so they must not contain a password.
         if any(_RUN_TOGETHER.search(settings.get(name, "")) for name in ("host", "dbname", "user")):
             raise UsageError(
                 "the database's address has a URL or a password in the place of a name: separate "
@@ -91,13 +92,14 @@ class DatabaseAddress:
         self.files = {name: settings[name] for name in _FILES if name in settings}
         """The settings that name a file."""
         self.hosts = _hosts(settings.get("host", ""), settings.get("port", ""))
-        """Names and ports. None: the default."""
+        """The name and the port of each host. None stands for the default."""
         used = {name: value for name, value in settings.items() if name in rules.FOR_ASYNCPG}
         used.setdefault("application_name", "ciphermq")
         self.login = "postgresql://?" + urlencode(used, quote_via=quote)
-        """All other settings, the password among them, as asyncpg reads them."""
+        """A URL for asyncpg with the settings other than hosts and ports, including the
+        password."""
         self.settings = settings
-        """All settings by libpq's names, the password among them."""
+        """All settings under libpq's names, including the password."""
         self.role = settings.get("assume_role")
         self._database = settings.get("dbname", "")
 
@@ -107,7 +109,7 @@ class DatabaseAddress:
 
 
 def host_text(name: str | None, port: int | None) -> str:
-    """A host, as messages name it."""
+    """Format a host and its port for messages."""
     return f"{name or 'the default host'}{f':{port}' if port else ''}"
 
 
@@ -176,7 +178,7 @@ def _of_url(text: str, *, alchemy: bool = False) -> dict[str, str]:
     settings["port"] = ",".join(host["port"] or "" for host in found)
     settings |= given
     settings["host"] = ",".join(unquote(host["six"] or host["name"]) for host in found)
-    # A part that the URL leaves out is not set, unlike an empty value after its `?`.
+    # A part that the URL omits counts as not set, but an empty value in the query is kept.
     return {name: value for name, value in settings.items() if value or name in dict(given)}
 
 
@@ -204,7 +206,8 @@ def _of_django(database: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _with_libpq_names(settings: dict[str, str]) -> dict[str, str]:
-    if mode := settings.pop("ssl", None):  # asyncpg's word, and with `true` that of JDBC
+    # This is asyncpg's name for `sslmode`, and JDBC writes `ssl=true`.
+    if mode := settings.pop("ssl", None):
         settings.setdefault("sslmode", "require" if mode == "true" else mode)
     if settings.get("requiressl") == "1":
         settings["sslmode"] = settings.get("sslmode") or "require"

@@ -37,24 +37,27 @@ _FAILED: Final = "25P02"
 
 
 class ApplicationSide:
-    """Runs operations on `tables` on connections of the application. Any thread may call it."""
+    """Runs operations on our tables through the application's connections. Any thread may use
+    it."""
 
     def __init__(self, tables: TableSet, *, prepare: bool = False) -> None:
-        """`prepare`: whether psycopg may prepare our statements."""
-        if not isinstance(cast("object", prepare), bool):  # "false" would count as true
+        """`prepare` is whether psycopg may prepare our statements."""
+        if not isinstance(cast("object", prepare), bool):  # the text "false" would count as true
             raise UsageError(f"prepare is True or False, not {prepare!r}")
         self._prepare = prepare
         self._tables = tables
         self._checked = False
         self._explained = _ExplainedErrors(tables)
         self._explained_commit = _ExplainedErrors(tables, committing=True)
-        # asyncpg has no hooks, and lets the errors of its socket through.
+        # asyncpg has no commit hooks, so an `OSError` during its commit always comes from its
+        # socket.
         self._explained_asyncpg_commit = _ExplainedErrors(tables, committing=True, hooks=False)
 
     def run(self, connection: object, operation: Operation[T], *, transactional: bool = True) -> T:
         """Run `operation` in the open transaction of `connection`.
 
-        Raises `UsageError` in autocommit mode without one, unless it is not `transactional`.
+        Raises `UsageError` if the connection is in autocommit mode and has no open transaction,
+        unless `transactional` is False.
         """
         driver = self._blocking(connection)
         with self._explained:
@@ -97,12 +100,13 @@ class ApplicationSide:
         has_entry: bool = True,
         joined: guard.JoinedWrite | None = None,
     ) -> Iterator[guard.TransactionGuard]:
-        """Begin a transaction, and yield its guard. If the block ends without an error, the
-        transaction has been committed whole.
+        """Begin a transaction, and yield its guard. If the block ends without an error, the whole
+        transaction has been committed.
 
-        `on_commit` is called after the commit, also if a hook of Django's raises then. Unless the
-        transaction `has_entry` of an Inbox, the block may begin with ``SET TRANSACTION``. The guard
-        tells whether the write `joined` was made together with ``BEGIN``.
+        `on_commit` is called after the commit, even if one of Django's commit hooks raises.
+        `has_entry` is whether the transaction writes an Inbox's entry. If not, the block may begin
+        with ``SET TRANSACTION``. The guard tells whether the write `joined` was made together with
+        ``BEGIN``.
         """
         driver = self._blocking(connection)
         with _Guarding(driver, guard.TransactionGuard(cursor=has_entry, joined=joined)) as guarding:
@@ -121,8 +125,9 @@ class ApplicationSide:
                     for statement in guarding.close(driver.intact()):
                         driver.execute(Sql(statement))
             except BaseException as error:
-                # Not `with`: the block's error is to be raised, even if the rollback fails on a
-                # lost connection, or the library would swallow that error.
+                # The block's own error must be raised, even if the rollback fails on a lost
+                # connection or the library would swallow the error. A `with` statement wouldn't
+                # guarantee that.
                 with suppress(Exception):
                     block.__exit__(type(error), error, error.__traceback__)
                 raise
@@ -169,7 +174,7 @@ class ApplicationSide:
             guarding.check_committed(self._tables)
 
     def savepoint(self, connection: object) -> AbstractContextManager[object]:
-        """The library's own savepoint in the open transaction."""
+        """Return the library's own context manager for a savepoint in the open transaction."""
         return self._blocking(connection).savepoint()
 
     def savepoint_async(self, connection: object) -> AbstractAsyncContextManager[object]:
@@ -177,7 +182,9 @@ class ApplicationSide:
         return self._asynchronous(connection).savepoint()
 
     def in_transaction(self, connection: object) -> bool:
-        """Whether `transaction` would be refused, since one is open."""
+        """Return whether the connection has an open transaction, so that `transaction` would refuse
+        it.
+        """
         with self._explained:
             return driver_of(connection).in_transaction()
 
@@ -188,7 +195,8 @@ class ApplicationSide:
         return (yield from operation)
 
     def _blocking(self, connection: object) -> BlockingDriver:
-        # A pool of ours knows whether there is a pooler, and then keeps psycopg from preparing.
+        # Connections of our own pools may always prepare, because such a pool disables that itself
+        # when it finds a pooler.
         driver = driver_of(connection, self._prepare or hasattr(connection, "ciphermq_session"))
         if not isinstance(driver, BlockingDriver):
             raise UsageError(
@@ -223,8 +231,9 @@ class ApplicationSide:
 
 
 class _ExplainedErrors:
-    """A block that turns a driver's error into one of ours. It has no state, so all threads and
-    transactions share it."""
+    """A context manager that turns a driver's error into one of ours. It has no mutable state, so
+    all threads and transactions share it.
+    """
 
     def __init__(self, tables: TableSet, *, committing: bool = False, hooks: bool = True) -> None:
         """`hooks` is whether the application's commit hooks may run in the block."""
@@ -243,7 +252,8 @@ class _ExplainedErrors:
         if state == _NO_CURSOR or (committing and state == _FAILED):
             raise guard.broken() from error
         # Some errors keep their class, because the application catches them: a conflict, after
-        # which it repeats the transaction, and the failure of a deferred constraint or of a hook.
+        # which it repeats the transaction, and the failure of a deferred constraint or a commit
+        # hook.
         of_socket = isinstance(error, OSError) and not (committing and self._hooks)
         of_driver = of_socket or failures.library(error) is not None
         is_conflict = state in failures.CONFLICTS
@@ -253,7 +263,8 @@ class _ExplainedErrors:
 
 
 class _Guarding:
-    """Puts a guard on the driver's connection under a library's transaction, and removes it."""
+    """Installs a guard on the driver's connection for one transaction, and removes it
+    afterwards."""
 
     def __init__(self, driver: BlockingDriver | AsyncDriver, new: guard.TransactionGuard) -> None:
         self.guard = new
@@ -280,12 +291,16 @@ class _Guarding:
         elif self._driver.is_outermost():
             self._hooks = guard_hooks.install(self._driver.raw(), self.guard)
             if self._hooks.joins_commands and not self._hooks.in_transaction():
-                return []  # no listener has made the library send its ``BEGIN`` yet
+                # The library has not sent ``BEGIN`` yet, so the hooks will add the statements to
+                # it.
+                return []
         return [] if self._hooks is None else list(self.guard.opening)
 
     def close(self, intact: bool) -> list[str]:
-        """Raise unless the transaction is whole, and let the library commit it. Return the guard's
-        statements that the library's ``COMMIT`` won't carry."""
+        """Raise unless the transaction is intact, and allow the library to commit it.
+
+        Returns the guard's statements that won't be sent with the library's ``COMMIT``.
+        """
         if not intact:
             raise guard.broken()
         if self._hooks is None:
@@ -302,6 +317,7 @@ class _Guarding:
         self.__exit__()
         sees_commit = self._hooks is not None and self._hooks.joins_commands
         if sees_commit and self.guard.has_begun and not self.guard.has_committed:
-            raise guard.broken()  # a listener has ended it, and left the library nothing to commit
+            # One of the application's listeners ended the transaction before the library's commit.
+            raise guard.broken()
         if self.guard.lacks_standby:
             raise failures.lacks_standby(tables)

@@ -1,15 +1,16 @@
-"""A connection of our own, for what happens outside of the application's transactions.
+"""A connection of our own, for the work outside the application's transactions.
 
-It uses asyncpg, whatever the application uses, in an event loop in a thread of its own. So blocking
-and asynchronous callers share it, and it goes on while the application's loop is blocked.
+The connection uses asyncpg, whatever the application uses, and has its own event loop and thread.
+So blocking and asynchronous callers can share it, and it keeps working while the application's loop
+is blocked.
 
-Each operation is one transaction. Its ``BEGIN`` shows whether the connection still works: if not, a
-new one is made before anything was done, so a restart or a failover between two operations costs no
-error. A later failure is never repeated here, since a ``COMMIT`` without an answer may have
-happened.
+Each operation is one transaction. Its ``BEGIN`` shows whether the connection still works. If not, a
+new connection is made before anything was done, so a restart or a failover between two operations
+causes no error. An operation that fails later is never retried here, because an unanswered
+``COMMIT`` may have succeeded.
 
-A query that has run on this connection before needs no transaction, which would triple its round
-trips. If it fails without one, it is repeated in one.
+A read-only query that has run on this connection before is sent without a transaction, which would
+triple its round trips. If the query fails that way, it is repeated inside a transaction.
 """
 
 from __future__ import annotations
@@ -51,11 +52,14 @@ _READ_ONLY: Final = "SELECT WHERE current_setting('transaction_read_only') = 'on
 _MOST_DESCRIBED: Final = 128
 
 _INHERITED: Final[list[object]] = []
-"""The loops and connections of a parent process. Collecting them would close what it still uses."""
+"""The sessions that a forked child has inherited. They are kept alive, because garbage collection
+would close sockets that the parent still uses.
+"""
 
 
 class OwnConnection:
-    """Connects when it is first used, and again whenever it has to. Any thread may call it."""
+    """A connection that is opened at first use, and reopened when necessary. Any thread may use
+    it."""
 
     def __init__(
         self, where: object, tables: TableSet, *, timeout: float = limits.STORE_TIMEOUT
@@ -65,7 +69,9 @@ class OwnConnection:
             raise UsageError(f"timeout is a number of seconds above 0, not {timeout!r}")
         self._login = where if isinstance(where, DatabaseLogin) else DatabaseLogin(where)
         self._is_reserved = self._login is not where
-        """A connection with a login of its own has no others that could need its slot."""
+        """Whether the connection stays open while idle. That is the default if it doesn't share its
+        login, because then no other connection of that login could need its slot.
+        """
         self._tables = tables
         self._timeout = timeout
         self._starting = threading.Lock()
@@ -78,7 +84,7 @@ class OwnConnection:
         return str(self._login)
 
     def reserve(self) -> None:
-        """Keep the connection while it is idle, even if others with its login lack a slot."""
+        """Keep the connection open while idle, even if others with the same login need a slot."""
         with self._starting:
             self._is_reserved = True
             if self._session is not None:
@@ -101,8 +107,11 @@ class OwnConnection:
         return await asyncio.wrap_future(self._submit(operation, reading=True))
 
     def read_soon(self, operation: Operation[None]) -> None:
-        """Do what `read` does, before any later operation and without waiting. A failure only
-        ends the connection. Unlike `read`, this doesn't undo `close`."""
+        """Start a `read` without waiting for it. It runs before any later operation.
+
+        A failure only closes the connection. Unlike `read`, this method doesn't reconnect after
+        `close`.
+        """
         with self._starting:
             if (session := self._session) is not None:
                 session.submit(session.transact(operation, self._timeout, reading=True))
@@ -116,9 +125,12 @@ class OwnConnection:
     def listen(
         self, channel: str, on_notify: Callable[[], None], on_loss: Callable[[], None]
     ) -> None:
-        """From the next operation on, call `on_notify` in the connection's thread for each
-        ``NOTIFY``, and `on_loss` when a connection that listened has ended. Behind a pooler this
-        does nothing: its other clients would get the notifications."""
+        """Listen on `channel`, beginning with the next operation.
+
+        `on_notify` is called in the connection's thread for each ``NOTIFY``, and `on_loss` when a
+        listening connection has ended. Behind a pooler nothing listens, because the pooler's other
+        clients would get the notifications.
+        """
         with self._starting:
             session = self._started()
         if session.listener is None or session.listener.channel != channel:
@@ -143,7 +155,7 @@ class OwnConnection:
         answer.result()
 
     def first_schema(self) -> str | None:
-        """The schema in which `create_tables` would create the tables."""
+        """Return the schema in which `create_tables` would create the tables."""
         rows = self._submit(query("SELECT current_schema()::text"), creating=True).result()
         return cast("str | None", rows[0][0])
 
@@ -160,7 +172,9 @@ class OwnConnection:
         return session is not None and session.has_connected
 
     def probe(self, *, anew: bool) -> None:
-        """Raise a temporary error unless the database takes writes, and with `anew` connections."""
+        """Raise a temporary error unless the database accepts writes. With `anew`, it must also
+        accept a new connection.
+        """
         with self._starting:
             session = self._started()
             answer = session.submit(session.probe(min(self._timeout, DATABASE_CONNECT), anew))
@@ -174,7 +188,9 @@ class OwnConnection:
             session.end()
 
     def forget(self) -> None:
-        """Start again in a forked child, which has the parent's socket but not its thread."""
+        """Drop the parent's session in a forked child, which has inherited its socket but not its
+        thread.
+        """
         self._starting = threading.Lock()
         if self._session is not None:
             self._session.end.detach()
@@ -196,7 +212,7 @@ class OwnConnection:
 
 
 class _DatabaseSession:
-    """The thread, its loop and the present connection."""
+    """The thread, the event loop and the current connection of an `OwnConnection`."""
 
     def __init__(
         self, owner: OwnConnection, login: DatabaseLogin, tables: TableSet, timeout: float
@@ -218,22 +234,25 @@ class _DatabaseSession:
         self._tables = tables
         self._connection: Any = None
         self._described: dict[str, Any] = {}
-        """The latest statements, whose types asyncpg need not ask for again. They have no names,
-        so the server keeps nothing, and gets the text each time."""
+        """The most recent statements, cached so that asyncpg need not ask for their types again.
+        They are unnamed, so the server keeps nothing and gets the text each time.
+        """
         self._reads_directly = False
-        """Whether a query may do without the settings of our transactions."""
+        """Whether a query may run outside a transaction, without the settings that ours make."""
         self._checked = False
         self._lock = asyncio.Lock()
         self._loop = greenlets.new_event_loop()
         threads.Thread(target=self._serve, name="ciphermq database", daemon=True).start()
         self.end = weakref.finalize(owner, lambda: self.submit(self._end()))
-        """Ends the thread. It is also called if the owner is dropped without being closed."""
+        """Ends the thread. It is also called if the owner is garbage-collected without being
+        closed.
+        """
         self.end.atexit = False
         self._process = os.getpid()
         login.shortage.on_refusal(self._release)
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        with _untraced():  # the task copies this context
+        with _untraced():  # the task copies this context, so it is not traced either
             return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def watch(self, text: str, interval: float, on_end: Callable[[], None]) -> Watch:
@@ -250,7 +269,8 @@ class _DatabaseSession:
         return not (self.is_reserved or self._connection is None or self._lock.locked())
 
     def _release(self) -> bool:
-        """Any thread may call this."""
+        """Close the connection if it is spare, and return whether it was. Any thread may call
+        this."""
         if is_spare := self._process == os.getpid() and self._is_spare():
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._close_if_spare)
@@ -270,7 +290,8 @@ class _DatabaseSession:
     def _serve(self) -> None:
         try:
             self._loop.run_forever()
-            if tasks := asyncio.all_tasks(self._loop):  # a timer's last one, which asks nothing
+            # A watch's timer may have started one last task, which sends no query.
+            if tasks := asyncio.all_tasks(self._loop):
                 self._loop.run_until_complete(asyncio.wait(tasks))
         finally:
             self._loop.close()
@@ -285,7 +306,7 @@ class _DatabaseSession:
         try:
             async with asyncio.timeout(seconds):
                 read_only = await self.transact(query(_READ_ONLY), seconds)
-                if read_only:  # another host may have taken over
+                if read_only:  # another host may have become the primary
                     self.interrupted_at = clock.source.monotonic()
                 if anew or read_only:
                     await self._connect_anew()
@@ -294,7 +315,9 @@ class _DatabaseSession:
             raise failures.explained(error, self._tables, self._place) from error
 
     async def _connect_anew(self) -> None:
-        """Replace the connection. The present one is kept until then: its slot may be the last."""
+        """Replace the connection. The old one stays open until the new one works, because the
+        server may have no other slot for us.
+        """
         async with self._lock:
             present, self._connection = self._connection, None
             try:
@@ -316,7 +339,8 @@ class _DatabaseSession:
             if reading and not begun and self._reads_directly and statement.text in self._described:
                 try:
                     rows = await self._fetch(statement, seconds)
-                    if not is_read_only(self._connection):  # a former primary answers forever
+                    # A former primary would go on answering queries forever, so leave it.
+                    if not is_read_only(self._connection):
                         return rows
                     self._disconnect()
                 except ASYNCPG_FAILURES as error:
@@ -340,7 +364,8 @@ class _DatabaseSession:
                         raise failures.lacks_standby(self._tables)
                     await self._listen(seconds)  # the connection may be new
             except BaseException as error:
-                # That rolls back, without waiting for a server that may be gone or a standby.
+                # Disconnecting rolls the transaction back, without waiting for a standby or for a
+                # server that may be gone.
                 self._disconnect()
                 if isinstance(error, ASYNCPG_FAILURES):
                     if failures.is_lost(error):
@@ -384,8 +409,8 @@ class _DatabaseSession:
         return (
             "BEGIN ISOLATION LEVEL READ COMMITTED;"
             f" SELECT set_config('statement_timeout', '{most}', true),"
-            # Compiling takes longer than any of our statements. The setting stays for the reads
-            # outside a transaction, unless a pooler shares the session.
+            # JIT compilation takes longer than any of our statements. It stays off for the session,
+            # for the reads outside a transaction, unless a pooler shares the session.
             f" set_config('jit', 'off', {self.has_pooler}),"
             f" set_config('idle_in_transaction_session_timeout', '{most}', true), {DURABLE}"
         )
@@ -418,7 +443,7 @@ class _DatabaseSession:
         self.has_connected, self._place, self._local = True, session.place, session.local
         self._inherits_options, self.has_pooler = session.inherits_options, session.has_pooler
         self._dropped_schema = session.dropped_schema
-        # A serialisable query could make the application's transactions fail.
+        # At the serialisable level, a direct query could make the application's transactions fail.
         self._reads_directly = not session.is_serialisable and not self._local
 
     def _notice(self, _connection: object, notice: Any) -> None:
@@ -434,7 +459,7 @@ class _DatabaseSession:
 @contextmanager
 def _untraced() -> Iterator[None]:
     """Keep OpenTelemetry's instrumentation for asyncpg from making a trace of each poll."""
-    # An application that has not imported it has no spans.
+    # An application that has not imported OpenTelemetry has no spans to suppress.
     if "opentelemetry.context" not in sys.modules:
         yield
         return

@@ -1,8 +1,8 @@
-"""The application's connection, of whichever library, and its transaction.
+"""Adapters that give the connections of all supported libraries one interface.
 
 A connection is recognised by the package of its class, so no library is imported that the
-application doesn't use. Statements pass through the library itself, and so its logs, its hooks and
-its knowledge of the transaction stay right.
+application doesn't use. Statements pass through the library itself, so that its logs, its hooks and
+its view of the transaction stay correct.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from ciphermq.client.database.operations import (
 from ciphermq.errors import UsageError
 
 _STATUSES: Final = ("IDLE", "ACTIVE", "INTRANS", "INERROR", "UNKNOWN")
-"""By libpq's number."""
+"""The names of the transaction statuses, indexed by libpq's numbers."""
 
 _module = lru_cache(import_module)
 
 _PROBE: Final = Sql("SELECT 1")
-"""Raises the driver's own error for a lost connection."""
+"""A query that is run on a lost connection, to make the driver raise its own error."""
 
 
 # --- statements in each library's notation --------------------------------------------------------
@@ -53,8 +53,9 @@ def _named(statement: Sql) -> dict[str, Any]:
 
 
 def _with_literals(statement: Sql) -> list[Any]:
-    """The values, with each list as an array's text. psycopg takes longer to adapt a few short
-    lists than to run their statement."""
+    """Return the statement's values, with each list formatted as an array literal. psycopg would
+    take longer to adapt a few short lists than to run the statement.
+    """
     return [
         f"{{{','.join(map(_element, value))}}}" if isinstance(value, list) else value
         for value in statement.values
@@ -72,7 +73,9 @@ def _element(value: object) -> str:
 
 
 def _decode_text(cursor: Any) -> None:
-    """With the encoding SQL_ASCII, psycopg would return bytes for text. It sends UTF-8."""
+    """Make the cursor decode text as UTF-8 if the client encoding is SQL_ASCII. psycopg would
+    otherwise return bytes, although it sends text as UTF-8.
+    """
     if cursor.connection.pgconn.parameter_status(b"client_encoding") == b"SQL_ASCII":
         for name in ("name", "text"):
             cursor.adapters.register_loader(name, _utf8_loader())
@@ -88,7 +91,7 @@ def _utf8_loader() -> type:
 
 
 def _plain(rows: Any) -> Rows:
-    """The rows as tuples. psycopg2, under Django or SQLAlchemy, has views in place of bytes."""
+    """Return the rows as tuples, with bytes in place of the memoryviews that psycopg2 returns."""
     return [tuple(bytes(v) if isinstance(v, memoryview) else v for v in row) for row in rows]
 
 
@@ -96,7 +99,9 @@ def _plain(rows: Any) -> Rows:
 
 
 class BlockingDriver:
-    """psycopg, and the interface of the other blocking drivers."""
+    """The driver for blocking psycopg connections, and the base class of the other blocking
+    drivers.
+    """
 
     HOW = "write inside `with connection.transaction():`"
     LENDS = False
@@ -104,10 +109,11 @@ class BlockingDriver:
 
     def __init__(self, connection: Any, prepare: bool = False) -> None:
         self._connection = connection
-        self._prepare = None if prepare else False  # None: after a few runs
+        # With None, psycopg prepares a statement after a few runs.
+        self._prepare = None if prepare else False
 
     def execute(self, statement: Sql) -> Rows:
-        # Not `cursor()`: the application may have chosen other kinds of cursor and row.
+        # Avoid `cursor()`, because the application may have set its own cursor and row factories.
         psycopg, values = _module("psycopg"), _with_literals(statement)
         guard_hooks.announce(self._connection, statement.text)
         with psycopg.RawCursor(self._connection, row_factory=psycopg.rows.tuple_row) as cursor:
@@ -120,12 +126,13 @@ class BlockingDriver:
         return _psycopg_status(self._connection) in ("ACTIVE", "INTRANS", "INERROR")
 
     def autocommits(self) -> bool:
-        """Whether the next statement would be committed at once."""
+        """Return whether the next statement would be committed at once."""
         with _synchronised(self._connection):
             return _psycopg_autocommits(self._connection)
 
     def watch_commit(self) -> Callable[[], bool]:
-        """Return a function that tells after an error whether the commit came before it."""
+        """Return a function that tells, after an error, whether the commit had already
+        succeeded."""
         return lambda: False
 
     def begin(self) -> AbstractContextManager[object]:
@@ -136,7 +143,8 @@ class BlockingDriver:
         return self.begin()
 
     def raw(self) -> Any:
-        """The driver's connection. If the library `LENDS` it, only after `begin`."""
+        """Return the driver's connection. If the library `LENDS` it, call this only after
+        `begin`."""
         return self._connection
 
     def is_returned(self) -> bool:
@@ -144,13 +152,13 @@ class BlockingDriver:
         return False
 
     def is_outermost(self) -> bool:
-        """Whether `begin` has begun a real transaction."""
+        """Return whether `begin` has begun a real transaction, not just a savepoint."""
         return True
 
     def intact(self) -> bool:
-        """Whether the library takes the transaction of `begin` for open and without an error."""
+        """Return whether the library regards the transaction of `begin` as open and not failed."""
         if _psycopg_status(self._connection) == "UNKNOWN":
-            self.execute(_PROBE)  # raises that the connection is lost
+            self.execute(_PROBE)  # raises the driver's error for a lost connection
         return _psycopg_status(self._connection) == "INTRANS"
 
 
@@ -167,7 +175,8 @@ def _in_pipeline(connection: Any) -> bool:
 
 
 def _synchronised(connection: Any) -> Any:
-    """A block that waits for pending results at both ends, as psycopg's nested pipeline does."""
+    """Return a context manager that, in pipeline mode, waits for pending results on entry and
+    exit."""
     return connection.pipeline() if _in_pipeline(connection) else nullcontext()
 
 
@@ -195,7 +204,8 @@ class _DjangoDriver(BlockingDriver):
             return _plain(cursor.fetchall()) if cursor.description else []
 
     def in_transaction(self) -> bool:
-        # Django's TestCase has a block around each test, which `atomic(durable=True)` ignores too.
+        # Django's TestCase wraps each test in an atomic block. Ignore that block, as
+        # `atomic(durable=True)` does.
         blocks = self._connection.atomic_blocks
         if blocks:
             return not getattr(blocks[-1], "_from_testcase", False)
@@ -206,7 +216,8 @@ class _DjangoDriver(BlockingDriver):
 
     def watch_commit(self) -> Callable[[], bool]:
         calls: list[bool] = []
-        # Inside a TestCase nothing is committed, and the test may count the hooks.
+        # Add no hook inside a TestCase, where nothing is committed and the test may count the
+        # hooks.
         if self.is_outermost():
             self._connection.on_commit(lambda: calls.append(True))
         return lambda: bool(calls)
@@ -231,7 +242,7 @@ class _DjangoDriver(BlockingDriver):
         return len(self._connection.atomic_blocks) == 1
 
     def intact(self) -> bool:
-        failed = 3  # libpq's number, in psycopg and psycopg2
+        failed = 3  # libpq's status of a failed transaction
         return not self._connection.needs_rollback and self.raw().info.transaction_status != failed
 
 
@@ -240,7 +251,8 @@ class _AlchemyDriver(BlockingDriver):
     LENDS = True
 
     def _core(self) -> Any:
-        """The session's present connection."""
+        """Return SQLAlchemy's `Connection`: the session's current one, or the one that was
+        given."""
         is_session = hasattr(self._connection, "get_bind")
         core = self._connection.connection() if is_session else self._connection
         if core.dialect.name != "postgresql":
@@ -254,7 +266,8 @@ class _AlchemyDriver(BlockingDriver):
         return _plain(result) if result.returns_rows else []
 
     def in_transaction(self) -> bool:
-        # A session that is bound to a connection joins its transaction, and never commits that.
+        # Check `bind` too: a session that is bound to a connection joins that connection's
+        # transaction, and never commits it.
         both: tuple[Any, Any] = self._connection, getattr(self._connection, "bind", None)
         return any(hasattr(each, "in_transaction") and each.in_transaction() for each in both)
 
@@ -270,10 +283,12 @@ class _AlchemyDriver(BlockingDriver):
         return block
 
     def is_returned(self) -> bool:
-        return bool(getattr(self._connection, "closed", True))  # a session does so at a rollback
+        # A session has no `closed`, and returns its connection to the pool at any rollback.
+        return bool(getattr(self._connection, "closed", True))
 
     def raw(self) -> Any:
-        # The hooks know no two-phase commit, so such a session gets only the guard's cursor.
+        # The hooks don't support two-phase commit. So hide the driver's connection of such a
+        # session, which then gets only the guard's cursor.
         is_two_phase = getattr(self._connection, "twophase", False)
         return object() if is_two_phase else self._core().connection.driver_connection
 
@@ -286,14 +301,17 @@ class _AlchemyDriver(BlockingDriver):
 
 
 class AsyncDriver:
-    """psycopg, and the interface of the other asynchronous drivers."""
+    """The driver for psycopg's `AsyncConnection`, and the base class of the other asynchronous
+    drivers.
+    """
 
     HOW = "write inside `async with connection.transaction():`"
     LENDS = False
 
     def __init__(self, connection: Any, prepare: bool = False) -> None:
         self._connection = connection
-        self._prepare = None if prepare else False  # None: after a few runs
+        # With None, psycopg prepares a statement after a few runs.
+        self._prepare = None if prepare else False
 
     async def execute(self, statement: Sql) -> Rows:
         psycopg, values = _module("psycopg"), _with_literals(statement)
@@ -320,7 +338,7 @@ class AsyncDriver:
         return self.begin()
 
     async def connect(self) -> None:
-        """Let `raw` answer without waiting."""
+        """Obtain the driver's connection now, so that `raw` can return it without awaiting."""
 
     def raw(self) -> Any:
         return self._connection
@@ -338,7 +356,7 @@ class AsyncDriver:
 
 
 class AsyncpgDriver(AsyncDriver):
-    """asyncpg."""
+    """The driver for asyncpg connections."""
 
     async def execute(self, statement: Sql) -> Rows:
         return list(map(tuple, await self._connection.fetch(statement.text, *statement.values)))
@@ -356,7 +374,7 @@ class AsyncpgDriver(AsyncDriver):
 
 
 class _AsyncAlchemyDriver(AsyncDriver):
-    """Runs the blocking driver's methods as SQLAlchemy runs its own."""
+    """The driver for asynchronous SQLAlchemy. It calls the blocking driver through `run_sync`."""
 
     HOW = _AlchemyDriver.HOW
     LENDS = True
@@ -400,11 +418,13 @@ _DRIVERS: dict[type, type[BlockingDriver | AsyncDriver]] = {}
 
 
 def driver_of(connection: Any, prepare: bool = False) -> BlockingDriver | AsyncDriver:
-    """Recognise a connection's library, or raise `UsageError`."""
+    """Return the driver for a connection's library, or raise `UsageError` for an unknown
+    library."""
     if (known := _DRIVERS.get(type(connection))) is not None:
         return known(connection, prepare)
     driver = _recognise(connection, prepare)
-    # The class says nothing of what is behind a proxy, Django's connection or a scoped session.
+    # Cache the driver by class only for plain connections. The class doesn't show what is behind a
+    # proxy, Django's connection or a scoped session.
     if not driver.LENDS and failures.unwrapped(connection) is connection:
         _DRIVERS[type(connection)] = type(driver)
     return driver

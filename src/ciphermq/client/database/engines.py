@@ -1,7 +1,7 @@
-"""What an engine of SQLAlchemy adds to its URL.
+"""Finds the connection settings that an SQLAlchemy engine adds to its URL.
 
-If the application's code takes part in connecting, as a `creator` or a listener does, the engine
-makes one connection, and its settings are copied.
+The application's code may take part in connecting, through a `creator` or a listener. In that case
+the engine is made to open one connection, and that connection's settings are copied.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class EngineSettings(NamedTuple):
 
 
 def engine_of(where: object) -> Any:
-    """The blocking engine, if `where` is an engine; otherwise None."""
+    """Return the blocking engine if `where` is an SQLAlchemy engine, and otherwise None."""
     engine = getattr(where, "sync_engine", where)
     return engine if hasattr(engine, "dialect") and hasattr(engine, "pool") else None
 
@@ -49,7 +49,9 @@ async def settings_of(engine: Any) -> EngineSettings:
 
 
 def _connect_args(engine: Any) -> dict[str, Any] | None:
-    """None: the engine has a `creator`, or this version of SQLAlchemy keeps them elsewhere."""
+    """Return the engine's `connect_args`, or None if the engine has a `creator` or this version of
+    SQLAlchemy stores them elsewhere.
+    """
     # SQLAlchemy keeps `connect_args` only in the closure of the function that connects.
     creator = private_attributes.engine_creator(engine)
     is_usual = inspect.isfunction(creator) and creator.__module__ == "sqlalchemy.engine.create"
@@ -61,8 +63,11 @@ def _connect_args(engine: Any) -> dict[str, Any] | None:
 
 
 def _makes_new_connections(engine: Any) -> bool:
-    """Whether its `creator` may be called. That of a `StaticPool` may return a connection that is
-    in use, and that of a `NullPool` may borrow from a pool in the application's event loop."""
+    """Return whether it is safe to call the engine's `creator` for a connection of our own.
+
+    A `StaticPool`'s creator may return a connection that is in use. An asynchronous `NullPool`'s
+    creator may borrow from a pool in the application's event loop.
+    """
     pools = import_module("sqlalchemy.pool")
     if isinstance(engine.pool, pools.NullPool):
         return not engine.dialect.is_async
@@ -70,7 +75,7 @@ def _makes_new_connections(engine: Any) -> bool:
 
 
 def _unreadable(where: str) -> UsageError:
-    # The URL alone may lead to another server or schema, or there without TLS.
+    # Falling back to the URL is not safe: it may lead to another server or schema, or omit TLS.
     return UsageError(
         "CipherMQ can't read the settings of the `creator` or listener of SQLAlchemy's engine "
         f"{where}: give a URL with the same server, role, schema and TLS settings in place of the "
@@ -79,7 +84,7 @@ def _unreadable(where: str) -> UsageError:
 
 
 def _ask(engine: Any, arguments: dict[str, Any] | None) -> EngineSettings:
-    # The engine's own connections may all be in use, or belong to another event loop.
+    # Use a new pool: the engine's own connections may all be in use, or belong to another loop.
     pool = engine.pool.recreate()
     try:
         with closing(pool.connect()) as connection:
@@ -96,7 +101,7 @@ def _ask(engine: Any, arguments: dict[str, Any] | None) -> EngineSettings:
 
 
 def _arguments_of(connection: Any) -> dict[str, Any] | None:
-    """The arguments that lead where this connection does; None for an unknown driver."""
+    """Return the arguments that reproduce this connection, or None for an unknown driver."""
     library = failures.library(connection)
     if library == "asyncpg":
         return _of_asyncpg(connection)
@@ -104,8 +109,9 @@ def _arguments_of(connection: Any) -> dict[str, Any] | None:
         return None
     info = connection.info
     found = dict(info.get_parameters() if library == "psycopg" else info.dsn_parameters)
-    found.pop("service", None)  # its settings are among the others
-    # psycopg adds the address that it has resolved. TLS needs the name, to verify and to route.
+    found.pop("service", None)  # the service's settings are already in `found`
+    # psycopg adds the IP address that it has resolved. Drop that address where possible, because
+    # TLS needs the host name for verification and routing.
     if found.get("sslmode") == "verify-full" or _resolves_to(info.host, found.get("hostaddr")):
         found.pop("hostaddr", None)
     return {"host": info.host, "port": info.port, "password": info.password or None} | found

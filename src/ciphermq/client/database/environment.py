@@ -1,6 +1,6 @@
-"""The settings that libpq adds to an address: those of a service file, then its variables.
+"""The settings that libpq adds to an address, from a service file and from environment variables.
 
-asyncpg reads only some of them, and ignores the others without an error.
+asyncpg reads only some of these settings, and silently ignores the others.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ _READ_ONLY_BY_LIBPQ: Final = (
 
 
 def defaults(service: str | None, *, libpq: bool) -> dict[str, tuple[str, str]]:
-    """Each setting's value and where it comes from.
+    """Return each default setting's value, and where the value comes from.
 
-    `service` is the one that the address names. Without `libpq`, the application uses asyncpg.
+    `service` is the service that the address names, if any. `libpq` is False if the application
+    uses asyncpg.
     """
     found = {}
     for name in _READ_BY_ASYNCPG + (_READ_ONLY_BY_LIBPQ if libpq else ()):
@@ -62,14 +63,15 @@ def _service_files() -> Iterator[tuple[Path, bool]]:
     if named := os.environ.get("PGSERVICEFILE"):
         yield Path(named), True
     else:
-        with suppress(RuntimeError):  # the user has no home
+        with suppress(RuntimeError):  # the user has no home directory
             yield Path.home() / ".pg_service.conf", False
     if directory := os.environ.get("PGSYSCONFDIR"):
         yield Path(directory, "pg_service.conf"), False
 
 
 def _section(lines: list[str], start: int, path: Path) -> dict[str, tuple[str, str]]:
-    # Not `configparser`: for libpq, the first of two values counts, and no line continues another.
+    # `configparser` has other rules than libpq, for which the first of two values counts, and no
+    # line continues another.
     found: dict[str, tuple[str, str]] = {}
     for number, line in enumerate(lines[start:], start + 1):
         if line.startswith("["):
@@ -78,6 +80,6 @@ def _section(lines: list[str], start: int, path: Path) -> dict[str, tuple[str, s
             name, equals, value = map(str.strip, line.partition("="))
             if not equals or name == "service":
                 raise UsageError(f"line {number} of {path} is not a setting of a service")
-            name = "dbname" if name == "database" else name  # asyncpg's word
+            name = "dbname" if name == "database" else name  # asyncpg's name for it
             found.setdefault(name, (value, f"line {number} of {path}"))
     return found

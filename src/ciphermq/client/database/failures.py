@@ -15,24 +15,24 @@ CONFLICTS: Final = ("40001", "40P01")
 """The SQLSTATEs of a serialisation failure and a deadlock: the transaction is to be repeated."""
 
 _TEMPORARY: Final = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
-"""The beginnings of the SQLSTATEs of a lost connection, a standby, a conflict, a lack of resources,
-a timeout, a shutdown and an I/O error."""
+"""The SQLSTATE prefixes of temporary errors: a lost connection, a standby, a conflict, a lack of
+resources, a timeout, a shutdown and an I/O error.
+"""
 
 _LOST: Final = ("08", "25P03", "57P")
-"""Those of them after which the connection is closed."""
+"""The SQLSTATE prefixes of the temporary errors after which the connection is closed."""
 
 APPLICATION: Final = "the application's database"
-"""The place of an error on the application's own connection."""
+"""How an error names the database if it occurred on the application's own connection."""
 
 _DISCONNECTED: Final = ("OperationalError", "InterfaceError", "InternalClientError")
-"""What drivers call their error if the server has sent none."""
+"""The names of the error classes that drivers raise when the server has sent no error."""
 
 _LIBRARIES: Final = ("psycopg", "psycopg2", "asyncpg", "sqlalchemy", "django")
 _NO_SLOT: Final = re.compile("too many (clients|connections)|remaining connection slots")
 
 _WRONG_LOGIN: Final = ("22", "28", "3D", "3F", "42")
-"""The beginnings of the SQLSTATEs of a wrong setting, user, database or schema, and of a missing
-right."""
+"""The SQLSTATE prefixes for a wrong setting, user, database or schema, and for a missing right."""
 
 _WRONG_LOGIN_TEXT: Final = re.compile(
     r"(password|SASL|certificate) authentication failed|no password supplied|no pg_hba.conf entry"
@@ -41,32 +41,39 @@ _WRONG_LOGIN_TEXT: Final = re.compile(
     r"|root certificate file|does not match host name|unsupported startup parameter"
     r"|alert (unknown ca|(bad|unsupported) certificate|certificate \w+)"
 )
-"""libpq passes on no SQLSTATE while it connects, and a proxy has one for all its refusals."""
+"""Recognises a wrong login by its text, because libpq reports no SQLSTATE while it connects, and a
+proxy uses one SQLSTATE for all its refusals.
+"""
 
 _REFUSAL_TEXT: Final = re.compile("(FATAL|ERROR):  (?!the database system|terminating)")
 
 _UNEXPLAINED: Final = "XX000"
-"""The SQLSTATE of an error that has no other. Providers' proxies use it while they are full, and so
-does PostgreSQL at a login while its disk is full ("could not write init file")."""
+"""The SQLSTATE for errors without a more specific code. Providers' proxies use it while they are
+full, and so does PostgreSQL at a login while its disk is full ("could not write init file").
+"""
 
 _LACKS_SLOT: Final = "_ciphermq_may_lack_slot"
 
 
 def original(error: BaseException) -> BaseException:
-    """The driver's error inside that of Django or SQLAlchemy, whose text has the parameters."""
+    """Return the driver's error inside a Django or SQLAlchemy error, whose own text may contain the
+    statement's parameters.
+    """
     while type(error).__module__.startswith(("django.", "sqlalchemy.")) and error.__cause__:
         error = error.__cause__
     return error
 
 
 def sqlstate(error: BaseException) -> str:
-    """PostgreSQL's code for the error; empty if it didn't come from the server."""
+    """Return PostgreSQL's code for the error, or empty text if the error didn't come from the
+    server.
+    """
     error = original(error)
     return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
 
 
 def reason(error: BaseException) -> str:
-    """The first line of the error's text: later ones may quote rows."""
+    """Return only the first line of the error's text, because later lines may quote rows."""
     error = original(error)
     if isinstance(error, TimeoutError):
         return "no answer in time"
@@ -76,7 +83,9 @@ def reason(error: BaseException) -> str:
 
 
 def is_login_refused(error: BaseException) -> bool:
-    """Whether the server refused the user or the password. PgBouncer has no code for that."""
+    """Return whether the server refused the user or the password. PgBouncer has no separate code
+    for that, so its text is checked.
+    """
     state = sqlstate(error)
     return state.startswith("28") or (state == "08P01" and "authentication failed" in reason(error))
 
@@ -90,7 +99,8 @@ def is_temporary(error: BaseException) -> bool:
     error = original(error)
     names = [kind.__name__ for kind in type(error).__mro__]
     disconnected = any(name in names for name in _DISCONNECTED)
-    # A wrong setting and a refused certificate are `ValueError`s too.
+    # A wrong setting or a refused certificate may have one of these classes, but is also a
+    # `ValueError`, and is not temporary.
     return (disconnected or isinstance(error, OSError)) and not isinstance(error, ValueError)
 
 
@@ -104,13 +114,13 @@ def _ends_session(error: BaseException) -> bool:
 
 
 def is_timeout(error: BaseException) -> bool:
-    """Whether a driver or a pool has waited in vain. Each has a class of its own for that."""
+    """Return whether a driver or a pool has timed out. Each has its own error class for that."""
     is_named = re.search("timeout expired|no answer in time", reason(error))
     return bool(is_named) or "Timeout" in type(original(error)).__name__
 
 
 def is_wrong_login(error: BaseException) -> bool:
-    """Whether the error of a login shows that a person has to change something."""
+    """Return whether a login error shows that a person has to change something."""
     if isinstance(error, CipherMQError):
         return not getattr(error, "temporary", False)
     is_named = bool(_WRONG_LOGIN_TEXT.search(reason(error)))
@@ -118,14 +128,15 @@ def is_wrong_login(error: BaseException) -> bool:
 
 
 def is_temporary_at_login(error: BaseException) -> bool:
-    """Whether a later login may succeed. That is assumed of each refusal that we don't know."""
+    """Return whether a later login may succeed. Unknown refusals are assumed to be temporary."""
     may_end = bool(sqlstate(error)) or is_timeout(error) or is_temporary(error)
     return may_end and not is_wrong_login(error)
 
 
 def may_lack_slot(error: BaseException) -> bool:
-    """Whether a login may have failed because too many connections are open. A pooler that is full
-    refuses in its own words, or doesn't answer."""
+    """Return whether a login may have failed because too many connections are open. A full pooler
+    refuses with an error of its own, or doesn't answer.
+    """
     if isinstance(error, CipherMQError):
         return getattr(error, _LACKS_SLOT, False)
     is_refusal = sqlstate(error) in ("53300", "08004", "08P01", _UNEXPLAINED)
@@ -134,21 +145,21 @@ def may_lack_slot(error: BaseException) -> bool:
 
 
 def failed_login(tables: TableSet, message: str, errors: Sequence[BaseException]) -> CipherMQError:
-    """Our error for a login that has failed with one of `errors` at each host."""
+    """Return our error for a login that has failed at every host, with `errors`."""
     failure = tables.error(message, temporary=any(map(is_temporary_at_login, errors)))
     setattr(failure, _LACKS_SLOT, any(map(may_lack_slot, errors)))
     return failure
 
 
 def explained_login(error: BaseException, tables: TableSet, place: str) -> CipherMQError:
-    """Our error for that of the application's pool or engine, which was to connect."""
+    """Return our error for a failure of the application's pool or engine to connect."""
     return failed_login(tables, str(explained(error, tables, place)), [error])
 
 
 def causes(error: BaseException) -> list[BaseException]:
-    """The error, the errors that it was raised from or while handling, and those of a group."""
+    """Return the error with all its causes, contexts and group members, recursively."""
     found, met = [error], {id(error)}
-    for each in found:  # grows
+    for each in found:  # the list grows during the loop
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         for cause in (each.__cause__ or each.__context__, *members):
             if cause is not None and id(cause) not in met:
@@ -158,7 +169,7 @@ def causes(error: BaseException) -> list[BaseException]:
 
 
 def library(instance: object) -> str | None:
-    """The database library that defines its class, or a base class of it."""
+    """Return the name of the database library that defines the object's class or a base class."""
     return _library_of(type(unwrapped(instance)).__mro__)
 
 
@@ -169,19 +180,20 @@ def _library_of(classes: tuple[type, ...]) -> str | None:
 
 
 def unwrapped(instance: Any) -> Any:
-    """The object inside a monitoring agent's transparent proxy, or `instance` itself."""
+    """Return the object inside a monitoring agent's transparent proxy, or else `instance`
+    itself."""
     while instance.__class__ is not type(instance) and hasattr(instance, "__wrapped__"):
         instance = instance.__wrapped__
     return instance
 
 
 def is_database_failure(error: BaseException) -> bool:
-    """Whether a database library has reported a temporary failure, whoever has caused it."""
+    """Return whether the error or any cause of it is a database library's temporary failure."""
     return any(library(each) and is_temporary(each) for each in causes(error))
 
 
 def is_read_only(error: BaseException) -> bool:
-    """Whether the error, or a cause of it, is the refusal of a write by a standby."""
+    """Return whether the error or any cause of it is a standby's refusal of a write."""
     return "25006" in map(sqlstate, causes(error))
 
 
@@ -189,18 +201,18 @@ def is_full(error: BaseException) -> bool:
     """Whether the server has said that it has no disk space or no connection left."""
     if state := sqlstate(error):
         return state in ("53100", "53300")
-    # libpq passes on no SQLSTATE while it connects.
+    # libpq reports no SQLSTATE while it connects, so check the text.
     return bool(library(error) and is_lost(error) and _NO_SLOT.search(reason(error)))
 
 
 def is_lost(error: BaseException) -> bool:
-    """Whether the error may be that of a connection which has ended, or could not be made."""
+    """Return whether the error may mean that a connection has ended, or could not be made."""
     state = sqlstate(error)
     return is_temporary(error) and (not state or state.startswith(_LOST) or _ends_session(error))
 
 
 def lacks_standby(tables: TableSet) -> CipherMQError:
-    """The error of a commit whose wait for the synchronous standby was cancelled."""
+    """Return the error for a commit whose wait for the synchronous standby was cancelled."""
     return tables.error(
         f"the {tables.name}'s commit has not reached the synchronous standby, since its wait was "
         "cancelled: a failover can still lose it",
@@ -209,7 +221,7 @@ def lacks_standby(tables: TableSet) -> CipherMQError:
 
 
 def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQError:
-    """Our error for a driver's, which came from the database at `place`."""
+    """Translate a driver's error into ours, with a remedy. `place` names the database."""
     state, name = sqlstate(error), tables.name
     if state == "25P02":
         return UsageError(
@@ -234,6 +246,7 @@ def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQErr
     elif state == "25006":
         message += ": the transaction is read-only, or the server is a standby"
     elif place == APPLICATION and is_lost(error):
-        # Otherwise a worker with one connection waits forever for a database that is long back.
+        # Without this hint, a worker that keeps one connection would retry on it forever, long
+        # after the database is back.
         message += ": if you have made this connection yourself, use a new one"
     return tables.error(message, temporary=is_temporary(error))

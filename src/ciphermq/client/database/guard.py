@@ -1,8 +1,8 @@
-"""Keeps a transaction whole, whatever the application's code does on its connection.
+"""Keeps the application's code from ending a transaction early.
 
 An Inbox's entry is the first write of its transaction. An early commit would store the entry
 without the rest of the handler's work. After an early rollback, later writes would commit without
-the entry, and again at each attempt. Two defences prevent both:
+the entry, and would commit again at each attempt. There are two defences:
 
 - The transaction declares a cursor ``WITH HOLD`` whose query fails. PostgreSQL runs that query at
   ``COMMIT``, so it refuses every commit until we have closed the cursor.
@@ -10,9 +10,9 @@ the entry, and again at each attempt. Two defences prevent both:
   end the transaction, and everything once the transaction has ended. The server can't do this:
   it would need a setting of the session, which a pooler would hand to other clients.
 
-Our statements are sent together with the library's own ``BEGIN`` and ``COMMIT``, and so take no
-round trip. On a service's own connections, the Inbox's entry joins ``BEGIN`` in the same way. This
-module only decides, and touches no connection.
+The guard's statements are sent together with the library's own ``BEGIN`` and ``COMMIT``, and so
+take no extra round trip. On a service's own connections, the Inbox's entry joins ``BEGIN`` in the
+same way. This module only makes the decisions, and touches no connection.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ DURABLE: Final = (
     "set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'),"
     " true), set_config('client_min_messages', 'warning', true)"
 )
-"""Columns of a ``SELECT`` that make this transaction's commit wait for the disk. Other values than
-``off`` are the administrator's choice. Only a warning says that a wait for the standby was
-cancelled."""
+"""Columns of a ``SELECT`` that make this transaction's commit wait for the disk. Any value of
+``synchronous_commit`` other than ``off`` is the administrator's choice, and stays. Warnings are
+turned on because only a warning reports that a wait for the standby was cancelled.
+"""
 
 _DECLARE: Final = (
     "DECLARE ciphermq_guard NO SCROLL CURSOR WITH HOLD FOR"
@@ -53,7 +54,7 @@ _ENDS: Final = re.compile(
 
 
 def code_of(sql: str) -> str:
-    """`sql` without its literals, quoted names and comments."""
+    """Return `sql` without its literals, quoted names and comments."""
     return _NOT_CODE.sub(" ", sql)
 
 
@@ -65,12 +66,13 @@ def ends_transaction(sql: str) -> bool:
 
 
 def takes_snapshot(sql: str) -> bool:
-    """Whether a statement may fix what its transaction sees, as the guard's cursor does."""
+    """Return whether a statement may take the transaction's snapshot, as the guard's cursor
+    does."""
     return _NO_SNAPSHOT.match(code_of(sql)) is None
 
 
 def broken() -> UsageError:
-    """The error of a block that has ended its own transaction."""
+    """Return the error for a block that has ended its own transaction."""
     return UsageError(
         "the transaction was committed or rolled back inside its block, or a statement of it has "
         "failed. CipherMQ commits when the block or the handler ends: leave out `commit` and "
@@ -90,8 +92,9 @@ class JoinedWrite(NamedTuple):
 
 
 class PooledSession:
-    """What a pool of ours adds to the transactions of one connection, which has this object as its
-    attribute ``ciphermq_session``."""
+    """The statements and the state that our pool adds to the transactions of one connection. The
+    connection has this object as its attribute ``ciphermq_session``.
+    """
 
     def __init__(self, settings: str, reset: str, *, may_join: bool) -> None:
         self.settings = settings
@@ -108,7 +111,7 @@ class PooledSession:
 
 
 class TransactionGuard:
-    """The guard of one transaction."""
+    """Tracks one transaction, and decides which statements the application may send in it."""
 
     def __init__(self, *, cursor: bool, joined: JoinedWrite | None = None) -> None:
         """`cursor` is whether to declare the cursor, after which ``SET TRANSACTION`` fails.
@@ -124,7 +127,9 @@ class TransactionGuard:
         self.is_returned: Callable[[], bool] = lambda: False
         """Whether the library may have returned the connection to its pool, for others to use."""
         self.is_off = False
-        """Set with the commit: the hooks that follow it may use the connection."""
+        """Whether the guard is disabled. It is set at the commit, so that commit hooks can use the
+        connection.
+        """
         self.has_begun = False
         self.may_commit = False
         self.has_committed = False
@@ -135,7 +140,8 @@ class TransactionGuard:
         self._owner = thread_and_task()
 
     def add_cursor(self) -> str:
-        """Return the statement that declares the cursor, and close the cursor before the commit."""
+        """Return the statement that declares the cursor, and arrange to close it before the
+        commit."""
         self.opening.append(_DECLARE)
         self.closing.insert(0, "CLOSE ciphermq_guard")
         return _DECLARE
@@ -143,7 +149,8 @@ class TransactionGuard:
     def check(self, in_transaction: bool, sql: str = "") -> None:
         """Raise `UsageError` unless the application may send a statement."""
         if self._applies(in_transaction) and (self._has_ended or ends_transaction(sql)):
-            self._has_refused = True  # the application may catch the error
+            # Remember the refusal, because the application may catch the error.
+            self._has_refused = True
             raise broken()
 
     def check_whole(self, in_transaction: bool) -> None:
@@ -188,11 +195,12 @@ class TransactionGuard:
         return "; ".join(statements)
 
     def give_up_joining(self) -> bool:
-        """Send no more joined writes on this connection, after a script has failed. Return whether
-        that script had such a write, so that the command is to be repeated without it.
+        """Stop sending joined writes on this connection, after a script has failed.
 
-        The application may have deallocated the prepared statement. Any other lasting error comes
-        again from the ordinary statements, whose caller can explain it.
+        Returns whether that script had a joined write, in which case the caller must repeat the
+        command without it. The write may have failed because the application has deallocated the
+        prepared statement. Any other permanent error will occur again in the ordinary statements,
+        whose caller can explain it.
         """
         if self._joined is None or self.session is None or self.has_begun:
             return False

@@ -1,8 +1,9 @@
-"""Makes a driver's connection ask a `TransactionGuard`, for the time of one transaction.
+"""Hooks that make a driver's connection consult a `TransactionGuard` during one transaction.
 
-The hooks are on the driver's own connection, so they also see what passes Django or SQLAlchemy.
-Neither psycopg nor asyncpg has a public place for them. A version without the private one is
-refused: a write after a handler's rollback would commit. Other drivers get only the guard's cursor.
+The hooks are on the driver's own connection, so they also see statements that bypass Django or
+SQLAlchemy. Neither psycopg nor asyncpg has a public way to install them. A version that lacks the
+private attributes is refused, because a write after a handler's rollback would then commit. Unknown
+drivers get only the guard's cursor.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from ciphermq.client.database.private_attributes import driver_connection, requi
 # ruff: noqa: SLF001 - see above
 
 STANDBY_WAIT: Final = "SyncRepWaitForLSN"
-"""The function of PostgreSQL that warns of a cancelled wait. The warning's text is translated."""
+"""The PostgreSQL function that warns about a cancelled wait for the standby. The warning is
+recognised by this name, because its text is translated.
+"""
 
 _IDLE: Final = 0
 """libpq's status of a connection without a transaction."""
@@ -29,7 +32,7 @@ _IDLE: Final = 0
 _module = lru_cache(import_module)
 
 _installed: dict[int, Hooks] = {}
-"""By the connection's id."""
+"""The installed hooks, by the `id` of their connection."""
 _changing = threading.RLock()
 
 
@@ -40,14 +43,17 @@ def install(connection: Any, guard: TransactionGuard) -> Hooks:
     guard.session = getattr(connection, "ciphermq_session", None)
     with _changing:
         if (former := _installed.get(id(connection))) is not None:
-            former.remove()  # its library has returned the connection to the pool
+            former.remove()  # these are left over from the connection's previous borrower
         hooks = _installed[id(connection)] = kind(connection, guard)
         hooks._install()
     return hooks
 
 
 def hooks_for(library: str | None, connection_class: type) -> type[Hooks]:
-    """Raises `InboxError` for a version of psycopg or asyncpg that can't be hooked."""
+    """Return the class of hooks for a driver.
+
+    Raises `InboxError` for a version of psycopg or asyncpg that can't be hooked.
+    """
     if library == "psycopg":
         require_attributes(library, connection_class, _PsycopgHooks.METHODS)
         return _PsycopgHooks
@@ -60,10 +66,12 @@ def hooks_for(library: str | None, connection_class: type) -> type[Hooks]:
 
 
 def observe(connection: Any, observer: Callable[[str], None]) -> bool:
-    """Show `observer` each statement of a guarded transaction, or an empty text for one that can't
-    be read. Returns whether the driver allows that."""
+    """Call `observer` with each statement of a guarded transaction, or with empty text if a
+    statement can't be read. Return whether the driver supports that.
+    """
     hooks = _installed.get(id(driver_connection(connection)))
-    # A cursor of psycopg2 with a `cursor_factory` of its own passes all hooks.
+    # In psycopg2, a cursor with its own `cursor_factory` bypasses all hooks, so an observer could
+    # miss statements.
     if hooks is None or type(hooks) in (Hooks, _Psycopg2Hooks):
         return False
     hooks.observer = observer
@@ -71,14 +79,16 @@ def observe(connection: Any, observer: Callable[[str], None]) -> bool:
 
 
 def announce(connection: Any, sql: str) -> None:
-    """Name the next statement of a psycopg cursor that is not of the connection's factory."""
+    """Tell the observer about the next statement of a psycopg cursor that the hooks can't see,
+    because it doesn't come from the connection's `cursor_factory`.
+    """
     hooks = _installed.get(id(failures.unwrapped(connection)))
     if hooks is not None and hooks.observer is not None:
         hooks.check(sql)
 
 
 class Hooks:
-    """No hooks, for a driver that we don't know; and the interface of the others."""
+    """The base class of all hooks. Used by itself, for an unknown driver, it hooks nothing."""
 
     joins_commands = False
     """Whether the guard's statements are sent with the library's ``BEGIN`` and ``COMMIT``."""
@@ -91,7 +101,7 @@ class Hooks:
         """Whether the observer has seen the statement that is about to start."""
 
     def in_transaction(self) -> bool:
-        """False if the connection is known to have no transaction."""
+        """Return False if the connection is known to have no open transaction."""
         return True
 
     def check(self, sql: str) -> None:
@@ -120,7 +130,7 @@ class Hooks:
 
 @lru_cache(maxsize=64)
 def _checking(cursor: type, methods: tuple[str, ...]) -> type:
-    """A subclass of a cursor's class, which shows the guard the text of each statement."""
+    """Return a subclass of a cursor class that passes each statement's text to the guard."""
 
     def checked(method: Callable[..., object]) -> Callable[..., object]:
         def call(self: Any, *args: Any, **kwargs: Any) -> object:
@@ -144,7 +154,7 @@ def _text_of(query: Any, cursor: object) -> str:
 
 
 class _CursorHooks(Hooks):
-    """Replaces the connection's `cursor_factory`."""
+    """Hooks that replace the connection's `cursor_factory`."""
 
     def _check_cursors(self, default: type | None, *methods: str) -> None:
         self._factory = self._checking = self.connection.cursor_factory
@@ -157,14 +167,15 @@ class _CursorHooks(Hooks):
 
 
 class _Psycopg2Hooks(_CursorHooks):
-    """Its connections are written in C, so only their cursors can be hooked."""
+    """The hooks for psycopg2. Its connections are written in C, so only cursors can be hooked."""
 
     def in_transaction(self) -> bool:
         return bool(self.connection.info.transaction_status != _IDLE)
 
     def check(self, sql: str) -> None:
         super().check(sql)
-        # Only the cursor can refuse `commit()`, so it precedes the first query or write.
+        # `commit()` can't be hooked, so only the guard's cursor can refuse it. Declare that cursor
+        # before the first query or write.
         is_needed = not (self.guard.opening or self.guard.is_off or self.connection.autocommit)
         if is_needed and takes_snapshot(sql):
             with import_module("psycopg2.extensions").cursor(self.connection) as cursor:
@@ -183,7 +194,9 @@ class _Psycopg2Hooks(_CursorHooks):
 
 
 class _PsycopgHooks(_CursorHooks):
-    """The replaced methods are generators, which blocking and asynchronous connections share."""
+    """The hooks for psycopg. They replace two generator methods, which blocking and asynchronous
+    connections share.
+    """
 
     METHODS: Final = ("_exec_command", "_start_query")
     joins_commands = True
@@ -216,7 +229,8 @@ class _PsycopgHooks(_CursorHooks):
         outcome = yield from self._run(script)
         if isinstance(outcome, Exception):
             if not connection.closed and self.in_transaction():
-                yield from self._run("ROLLBACK")  # the library takes the transaction for ended
+                # The library assumes that the failed command has left no open transaction.
+                yield from self._run("ROLLBACK")
             if not failures.is_temporary(outcome) and self.guard.give_up_joining():
                 return (yield from self._exec_command(command, *args, **kwargs))
             raise outcome
@@ -250,14 +264,17 @@ class _PsycopgHooks(_CursorHooks):
 
 
 class _AsyncpgHooks(Hooks):
-    """Stands in for the connection's protocol, which its statements and cursors use too."""
+    """The hooks for asyncpg. This object replaces the connection's protocol, through which prepared
+    statements and cursors send too.
+    """
 
     ATTRIBUTES: Final = ("_protocol", "_transport")
     METHODS: Final = (
         *("bind", "bind_execute", "bind_execute_many", "copy_in", "copy_out", "query"),
         *("is_connected", "is_in_transaction"),
     )
-    """Those of the protocol. Under another name, a method would pass through unchecked."""
+    """The protocol's methods that must exist. If asyncpg renamed one, its calls would go
+    unchecked."""
     joins_commands = True
 
     def in_transaction(self) -> bool:
@@ -310,7 +327,8 @@ class _AsyncpgHooks(Hooks):
             if not failures.sqlstate(error):
                 raise
             if self.in_transaction():
-                with suppress(Exception):  # the library takes the transaction for ended
+                # The library assumes that the failed command has left no open transaction.
+                with suppress(Exception):
                     await self._protocol.query("ROLLBACK", timeout)
             if not failures.is_temporary(error) and self.guard.give_up_joining():
                 return await self.query(text, timeout)

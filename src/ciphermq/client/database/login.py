@@ -1,7 +1,7 @@
-"""Logs in to PostgreSQL, with asyncpg or with psycopg: every connection that the client makes.
+"""Makes all of the client's own connections to PostgreSQL, with asyncpg or with psycopg.
 
-A login tries the address's hosts in turn, beginning with the last one that took writes, and leaves
-those that are read-only. So a new connection finds the new primary after a failover.
+A login tries the address's hosts in turn, beginning with the last host that accepted writes, and
+skips hosts that are read-only. So a new connection finds the new primary after a failover.
 `session_check` then verifies the session.
 """
 
@@ -36,7 +36,8 @@ ASYNCPG_FAILURES: Final = (
     OSError,
     asyncpg.PostgresError,
     asyncpg.InterfaceError,
-    asyncpg.InternalClientError,  # the server has ended, and the connection has not noticed yet
+    # Raised when the server has gone, and the connection has not noticed yet.
+    asyncpg.InternalClientError,
 )
 
 _ABOUT_SESSION: Final = """
@@ -61,7 +62,7 @@ class SessionInfo(NamedTuple):
     place: str
     """Where the database is, without a password."""
     server: str
-    """Differs between servers, and after a restart."""
+    """A value that differs between servers, and changes at a restart."""
     has_pooler: bool
     is_serialisable: bool
     local: dict[str, str]
@@ -69,15 +70,17 @@ class SessionInfo(NamedTuple):
     inherits_options: bool
     """Whether server options, such as a search path, come from outside the address."""
     poolers_settings: list[str]
-    """Statements that repeat what a pooler has set in the session, as by its `connect_query`."""
+    """Statements that repeat the session settings made by a pooler, for example in
+    `connect_query`."""
     dropped_schema: str
-    """The requested schema, if the tables in another are used in its place."""
+    """The requested schema if the tables of another schema are used instead, or else empty text."""
 
 
 def is_read_only(connection: Any) -> bool:
-    """Whether the server has told asyncpg, with an answer, that it takes no more writes.
+    """Return whether the server has reported to asyncpg that it no longer accepts writes.
 
-    PostgreSQL does that from version 14 on. An older one is left when it refuses a write.
+    PostgreSQL 14 and later report that with any answer. With an older server, we notice only when a
+    write is refused.
     """
     return getattr(connection.get_settings(), "default_transaction_read_only", "") == "on"
 
@@ -86,8 +89,9 @@ class DatabaseLogin:
     """How to reach one database. Connections may share it, in any threads and event loops."""
 
     def __init__(self, where: object) -> None:
-        """Raises `UsageError` for a malformed `where`."""
-        # Django's settings are read late: its test runner changes the database's name.
+        """Remember the address. Raises `UsageError` if `where` is malformed."""
+        # Django's settings are read at each login, because its test runner changes the database's
+        # name.
         django = type(where).__module__.startswith("django.") or hasattr(where, "settings_dict")
         self.adopted: Mapping[str, str] = {}
         """The role and the search path that the application's own connections have."""
@@ -97,10 +101,10 @@ class DatabaseLogin:
         self._last_host: _Host | None = None
         self._has_pooler = False
         self._encoding: dict[str, str] = {}
-        """psycopg's setting, once its default has turned out to be SQL_ASCII."""
+        """Overrides psycopg's client encoding, once the default has turned out to be SQL_ASCII."""
         self._warned: set[str] = set()
         self._password: str | None = None
-        """What the key service has answered, until the database refuses it."""
+        """The password from the key service, cached until the database refuses it."""
 
     def __str__(self) -> str:
         return str(self._given())
@@ -108,9 +112,10 @@ class DatabaseLogin:
     async def asyncpg(
         self, tables: TableSet, *, prepares: bool, **options: Any
     ) -> tuple[Any, SessionInfo]:
-        """Connect. If it `prepares`, asyncpg keeps named statements unless there is a pooler.
+        """Connect with asyncpg. With `prepares`, it keeps named statements unless there is a
+        pooler.
 
-        Raises the error of `tables`, or `UsageError` for a malformed setting.
+        Raises the error class of `tables`, or `UsageError` for a malformed setting.
         """
         while True:
             address, local = await self._completed(tables)
@@ -125,7 +130,9 @@ class DatabaseLogin:
             self._raise_unless_rotated(attempt, tables, fetched=fetched)
 
     def psycopg(self, tables: TableSet) -> tuple[Any, SessionInfo]:
-        """Connect in autocommit mode. psycopg prepares statements unless there is a pooler."""
+        """Connect with psycopg, in autocommit mode. It prepares statements unless there is a
+        pooler.
+        """
         library = import_module("psycopg")
         while True:
             address = self._given().completed()
@@ -162,7 +169,8 @@ class DatabaseLogin:
         except BaseException:
             connection.terminate()
             raise
-        if caches and session.has_pooler:  # the cache's size is fixed at the login
+        # The statement cache can only be disabled at the login, so connect again.
+        if caches and session.has_pooler:
             connection.terminate()
             return await self._asyncpg_at(host, attempt, tables, False, options)
         return connection, session
@@ -204,7 +212,7 @@ class DatabaseLogin:
         read_only, real_pid, server, level, role, path, user, server_encoding, settings = row
         if read_only:
             raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")
-        # A pooler makes up the process id that it tells its client.
+        # A pooler tells its client a made-up process id, so a mismatch reveals the pooler.
         self._last_host, self._has_pooler = host, pid != real_pid
         present = {"role": role, "search_path": path}
         local = {name: value for name, value in attempt.local.items() if value != present[name]}
@@ -229,7 +237,11 @@ class DatabaseLogin:
         return sorted(address.hosts, key=lambda each: each != self._last_host)
 
     async def _completed(self, tables: TableSet) -> tuple[DatabaseAddress, dict[str, str]]:
-        """Read the service file and ask the engine again: either may have a new password."""
+        """Return the full address, and the role and search path to set.
+
+        The service file and the engine are consulted at each login, because either may have a new
+        password.
+        """
         given = self._given()
         if given.engine is None:
             address = given.completed()
@@ -240,11 +252,11 @@ class DatabaseLogin:
             return given.completed(arguments), local
         except CipherMQError:
             raise
-        except Exception as error:  # of the application's listeners, or its driver
+        except Exception as error:  # from the application's listeners or driver
             raise failures.explained_login(error, tables, "SQLAlchemy's engine") from error
 
     def _lacks_password(self, address: DatabaseAddress) -> bool:
-        """Whether the key service has the password, and was not asked yet."""
+        """Return whether the password must first be fetched from the key service."""
         command = os.environ.get(PASSWORD_COMMAND, "").strip()
         return bool(command) and not address.has_password and self._password is None
 
@@ -257,7 +269,11 @@ class DatabaseLogin:
             raise tables.error(message, temporary=True) from error
 
     def _raise_unless_rotated(self, attempt: _Attempt, tables: TableSet, *, fetched: bool) -> None:
-        """Raise why no host has worked, unless the password may have been rotated since."""
+        """Raise the error that explains why no host has worked.
+
+        Returns instead if a cached password was refused, so that the caller retries with a rotated
+        one.
+        """
         if attempt.is_refused and not attempt.address.has_password:
             self._password = None
             if not fetched and self._lacks_password(attempt.address):
@@ -285,7 +301,7 @@ def _role_of(address: DatabaseAddress) -> dict[str, str]:
 
 
 class _Attempt:
-    """One pass over the hosts, which collects why each has failed."""
+    """One pass over the hosts, which collects the reason why each host has failed."""
 
     def __init__(
         self, address: DatabaseAddress, local: dict[str, str], errors: tuple[type[Exception], ...]
@@ -305,10 +321,10 @@ class _Attempt:
         except self._errors as error:
             self.reasons.append(f"{host_text(*host)}: {self._reason(error)}")
             self.failures.append(error)
-            # libpq passes on no SQLSTATE while it connects.
+            # libpq reports no SQLSTATE while it connects, so check the text too.
             self.is_refused |= failures.is_login_refused(error) or "authentication" in str(error)
             self.remedy = self._remedy(error) or self.remedy
-        except ValueError:  # its text may quote the value
+        except ValueError:  # Hide the error's text, which may quote a secret value
             raise UsageError(
                 f"a setting in the address of {self.address} has a value that is not allowed"
             ) from None
@@ -325,7 +341,8 @@ class _Attempt:
         return ": is the server running?" * isinstance(error, ConnectionRefusedError)
 
     def _reason(self, error: BaseException) -> str:
-        if isinstance(error, FileNotFoundError | PermissionError):  # that of `ssl` names no file
+        # The `ssl` module's error doesn't name the file, so find out which one it is.
+        if isinstance(error, FileNotFoundError | PermissionError):
             for setting, path in self.address.files.items():
                 if not os.access(path, os.R_OK):
                     return f"the file of `{setting}` is missing or can't be read"

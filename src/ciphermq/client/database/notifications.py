@@ -1,8 +1,8 @@
-"""Lets a connection of our own wait for changes: by ``LISTEN``, and by a query that it repeats.
+"""Lets a connection of our own wait for changes, by ``LISTEN`` or by repeating a query.
 
-All of this runs in the connection's own event loop. A poll from there costs a fraction of one from
-a relay's loop, which passes through two more threads. No failure is reported here: these are only
-hints, and whoever acts on one meets the same failure.
+All of this runs in the connection's own event loop. A poll from there costs a fraction of a poll
+from the relay's loop, which passes through two more threads. Failures are not reported here: a
+wake-up is only a hint, and the code that acts on it will hit the same failure.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Ask = Callable[[str], Awaitable[Rows]]
 
 
 class ChannelListener:
-    """Listens on a channel, on each connection that follows."""
+    """Listens on a channel, and does so again on each new connection."""
 
     def __init__(
         self, channel: str, on_notify: Callable[[], None], on_loss: Callable[[], None]
@@ -35,7 +35,9 @@ class ChannelListener:
         self._connection: object = None
 
     async def attach(self, connection: Any, seconds: float) -> bool:
-        """Listen, unless this connection does. Returns whether the connection is still usable."""
+        """Listen on `connection`, unless that was done. Return whether the connection is still
+        usable.
+        """
         if connection is not self._connection:
             self._connection = connection
             try:
@@ -58,7 +60,8 @@ class Watch:
 
     def __init__(self, ask: Ask, query: str, interval: float, on_end: Callable[[], None]) -> None:
         self.is_stopped = False
-        """Any thread may set this. Cancelling a query instead would cost the connection."""
+        """Any thread may set this to stop the watch. Cancelling a query would close the
+        connection."""
         self._ask = ask
         self._query = query
         self._interval = interval
@@ -66,7 +69,7 @@ class Watch:
         self._task: asyncio.Task[None] | None = None
 
     def pause(self) -> None:
-        """Look after the interval."""
+        """Schedule the next query for after the interval."""
         asyncio.get_running_loop().call_later(self._interval, self._start)
 
     def _start(self) -> None:

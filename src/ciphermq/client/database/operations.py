@@ -36,7 +36,7 @@ class Sql:
 
 
 class JoinedSql(Sql):
-    """Several writes as one statement of PostgreSQL. SQLite runs the `parts`."""
+    """Several writes combined into one PostgreSQL statement. SQLite runs the `parts` one by one."""
 
     __slots__ = ("parts",)
 
@@ -59,30 +59,33 @@ def _joined(parts: tuple[tuple[str, int], ...]) -> str:
 
 
 Operation = Generator[Sql, Rows, T]
-"""Yields statements, is sent the rows of each, and returns a result. A failed statement ends it."""
+"""A generator that yields statements, receives each statement's rows, and returns a result. A
+failed statement ends the operation.
+"""
 
 
 def query(text: str, *values: Any) -> Operation[Rows]:
-    """An operation of one statement."""
+    """Run one statement as an operation, and return its rows."""
     return (yield Sql(text, *values))
 
 
 def together(*writes: Sql | None) -> Operation[Rows]:
-    """Make these writes in one statement, and return the rows of the last.
+    """Run these writes as one statement, and return the rows of the last write.
 
-    None of them may read or change a row that another changes.
+    No write may read or change a row that another write changes.
     """
     parts = [each for each in writes if each is not None]
     return (yield JoinedSql(parts)) if parts else []
 
 
 def for_rows(text: str, rows: Sequence[Sequence[Any]]) -> Sql | None:
-    """A write for `together` that gets each column of `rows` as an array; None without rows."""
+    """Return a write for `together` with each column of `rows` as an array, or None without
+    rows."""
     return Sql(text, *map(list, zip(*rows, strict=True))) if rows else None
 
 
 def for_any(text: str, keys: Sequence[Any]) -> Sql | None:
-    """A write for `together` that gets `keys` as an array; None without keys."""
+    """Return a write for `together` with `keys` as its array parameter, or None without keys."""
     return Sql(text, list(keys)) if keys else None
 
 

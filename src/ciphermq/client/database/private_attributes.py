@@ -1,7 +1,7 @@
-"""What we read of the database libraries' private attributes, where they have no public way.
+"""Accessors for the database libraries' private attributes, where there is no public interface.
 
-With `guard_hooks`, this is the place to check after a new release of one of those libraries.
-asyncpg and Django come without types.
+After a new release of one of those libraries, check this module and `guard_hooks`. No type checker
+will notice a change in asyncpg or Django, which come without types.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ CONNECTION_OPTIONS: Final = ("row_factory", "cursor_factory", "_execution_option
 
 
 def require_attributes(driver: str, kind: type | None, names: Iterable[str]) -> None:
-    """Raise `InboxError`, which ends a receiver and fails no message, if a class lacks a name."""
+    """Raise `InboxError` if the class `kind` lacks one of `names`. That error ends a receiver
+    without failing a message.
+    """
     for name in names:
         if not hasattr(kind, name):
             version = getattr(sys.modules[driver], "__version__", "of an unknown version")
@@ -44,29 +46,32 @@ def require_attributes(driver: str, kind: type | None, names: Iterable[str]) -> 
 
 
 def driver_connection(connection: object) -> Any:
-    """The driver's connection inside a monitoring agent's proxy, or that of asyncpg's pool."""
+    """Return the driver's connection inside the proxy of a monitoring agent or of asyncpg's
+    pool."""
     connection = failures.unwrapped(connection)
     return getattr(connection, "_con", connection)
 
 
 def asyncpg_socket(connection: asyncpg.Connection) -> socket.socket:
-    """The socket of a connection, which its event loop owns."""
+    """Return a connection's socket, which belongs to its event loop."""
     found: socket.socket = connection._transport.get_extra_info("socket")
     return found
 
 
 def asyncpg_login(connection: asyncpg.Connection) -> tuple[Any, Any, ssl.SSLContext | None]:
-    """The address, the parameters and the TLS context with which a connection was made."""
+    """Return the address, the parameters and the TLS context with which a connection was made."""
     return connection._addr, connection._params, connection._transport.get_extra_info("sslcontext")
 
 
 def asyncpg_pool_arguments(pool: asyncpg.Pool) -> tuple[str | None, dict[str, Any]]:
-    """The URL and the keyword arguments with which a pool connects."""
+    """Return the URL and the keyword arguments with which a pool connects."""
     return next(iter(pool._connect_args), None), pool._connect_kwargs
 
 
 def django_alias(connection: object) -> str | None:
-    """The alias of Django's connection. Its proxy would read the settings for an attribute."""
+    """Return the alias of Django's connection. It is read from `__dict__`, because an attribute
+    access would make Django's proxy load the settings.
+    """
     attributes = getattr(connection, "__dict__", {})
     alias: str | None = attributes.get("_alias") or attributes.get("alias")
     return alias
@@ -85,5 +90,5 @@ def engine_pool_size(engine: sqlalchemy.Engine) -> float:
 
 
 def engine_creator(engine: sqlalchemy.Engine) -> Any:
-    """The function with which an engine's pool connects; None if it is kept elsewhere."""
+    """Return the function with which an engine's pool connects, or None if it can't be found."""
     return getattr(engine.pool, "_creator", None)

@@ -1,8 +1,8 @@
 """The tables of an Inbox or an Outbox in PostgreSQL, and their version.
 
-A call and the application's migrations run the same statements. Names have no schema, so the
-connection's ``search_path`` decides where the tables are. Tables in a later schema of that path
-are used and upgraded where they are, unless they belong to another identity.
+`create_tables` and the application's migrations run the same statements. The names are not
+qualified, so the connection's ``search_path`` decides where the tables are. Tables in a later
+schema of that path are used and upgraded where they are, unless they belong to another identity.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.errors import InboxError, StoreError, UsageError
 
 _LOCK: Final = int.from_bytes(b"ciphermq"[:4] + b"tabl", "big")
-"""The advisory lock of those who create tables: ``IF NOT EXISTS`` fails in a race."""
+"""The advisory lock that is held while tables are created, because ``IF NOT EXISTS`` fails in a
+race.
+"""
 
 _ESCAPES: Final = str.maketrans({"\\": "\\\\", "'": "''", ";": r"\x3B"})
 
@@ -33,11 +35,11 @@ IF to_regclass(quote_ident(current_schema()) || '.{entries}') IS NULL
 END IF"""
 
 _USED_FOR: Final = "CipherMQ uses these tables in place of the schema "
-"""The beginning of a comment on the table of versions."""
+"""The beginning of the SQL comment that `note_used_for` puts on the table of versions."""
 
 
 class TableOwner(Protocol):
-    """The identity for which tables are used."""
+    """The identity that uses a set of tables."""
 
     entries: str
     """The table whose rows would be lost if the identity got new tables."""
@@ -50,7 +52,7 @@ class TableOwner(Protocol):
 
 
 class TableSet:
-    """Tables whose names begin with ``ciphermq_`` and `name`."""
+    """A versioned set of tables whose names begin with ``ciphermq_`` and `name`."""
 
     def __init__(
         self,
@@ -60,9 +62,12 @@ class TableSet:
         failure: type[InboxError | StoreError],
         entries: str = "",
     ) -> None:
-        """`scripts` has one for each version, oldest first; a statement ends with a semicolon at
-        the end of a line. `failure` is the class of all errors about these tables. If the table
-        `entries` has rows, a migration refuses to hide it behind a new one."""
+        """Define the tables by one script for each version, oldest first.
+
+        In a script, each statement ends with a semicolon at the end of a line. `failure` is the
+        class of all errors about these tables. If the table `entries` has rows, a migration refuses
+        to hide it behind a new table.
+        """
         self.name = name
         self.version = len(scripts)
         self._scripts = scripts
@@ -72,13 +77,13 @@ class TableSet:
         self._owner: TableOwner | None = None
 
     def owned_by(self, owner: TableOwner) -> Self:
-        """These tables, for one identity."""
+        """Return a copy of this set that belongs to one identity."""
         owned = copy.copy(self)
         owned._owner = owner  # noqa: SLF001
         return owned
 
     def error(self, message: str, *, temporary: bool = False) -> InboxError | StoreError:
-        """Make the error of these tables."""
+        """Return an error of the class that is used for these tables."""
         error = self._failure(message)
         error.temporary = temporary
         return error
@@ -92,10 +97,11 @@ class TableSet:
         )
 
     def sql(self, since: int = 0) -> str:
-        """The statements that lead from version `since` to the present one, as one block.
+        """Return the statements that upgrade version `since` to the current version, as one block.
 
-        SQLAlchemy prepares whatever it gives to asyncpg, and only one statement can be prepared.
-        Other migrations split the text at its semicolons, so those inside the block are escaped.
+        It must be one statement, because SQLAlchemy prepares whatever it gives to asyncpg. Other
+        migration tools split the text at its semicolons, so the semicolons inside the block are
+        escaped.
         """
         if not 0 <= since <= self.version:
             raise UsageError(
@@ -120,7 +126,7 @@ class TableSet:
             yield from self._check_none_used_instead()
             yield from _warn_of_old_alembic()
         ((path,),) = yield Sql("SELECT current_setting('search_path')")
-        if later:  # a table that an upgrade adds belongs beside the others
+        if later:  # Create an upgrade's new tables in the schema of the existing tables
             yield Sql("SELECT set_config('search_path', $1::text, true)", schema)
         for statement in self._statements(found):
             yield Sql(statement)
@@ -130,9 +136,11 @@ class TableSet:
             yield from self._owner.created()
 
     def note_used_for(self, dropped: str) -> Operation[None]:
-        """Record that the session's tables serve an address which asks for the schema `dropped`.
+        """Record that these tables are used instead of the schema `dropped`, which a pooler
+        ignored.
 
-        A later session that gets this schema, as without the pooler, then makes no second tables.
+        A later session that does get that schema, for example without the pooler, then refuses to
+        create a second set of tables.
         """
         schema, _ = yield from self._schema()
         rows = yield Sql(
@@ -161,7 +169,7 @@ class TableSet:
             )
 
     def check_not_left_behind(self) -> Operation[None]:
-        """Raise if new tables would replace some that are in use outside the search path.
+        """Raise if new tables would replace tables that are in use outside the search path.
 
         2.0.0b2 ignored a search path from outside the address, and used the default one.
         """
@@ -203,9 +211,11 @@ class TableSet:
             )
 
     def _schema(self) -> Operation[tuple[str, bool]]:
-        """The quoted schema of the tables, if any, and whether it is not the first of the path."""
-        # Not `to_regclass`, whose cache may not know yet what was created while we waited for the
-        # lock.
+        """Return the tables' quoted schema, or empty text, and whether it is later than the first
+        schema of the search path.
+        """
+        # Query the catalogue directly: the cache behind `to_regclass` may not yet know tables that
+        # were created while we waited for the lock.
         rows = yield Sql(
             "SELECT quote_ident(n.nspname), n.nspname <> current_schema()"
             " FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace"

@@ -1,8 +1,8 @@
 """Verifies that a login has got the role, the schema and the encoding that it asked for.
 
-A pooler may drop `options`, or log in as another user, without an error. We don't set the missing
-values ourselves: the application's connections pass through the same pooler, and would then use
-other tables than ours. A session that is as requested costs no further statement.
+A pooler may silently drop `options`, or log in as another user. We don't set the missing values
+ourselves, because the application's connections pass through the same pooler, and would then use
+different tables from ours. A session that is as requested costs no further statement.
 """
 
 from __future__ import annotations
@@ -40,7 +40,9 @@ _DROPPED: Final = """
         WHEN strpos(w.name, '.') > 0 THEN current_setting(w.name, true) IS DISTINCT FROM w.value END
     ORDER BY w.name
 """
-"""`pg_settings` lacks the application's own settings, whose names have a dot."""
+"""Finds the requested settings that the session lacks. Custom settings, whose names contain a dot,
+are not in `pg_settings`, and are compared separately.
+"""
 
 _NOT_COMPARED: Final = ("application_name", "client_encoding", "role", "search_path")
 
@@ -52,20 +54,21 @@ class ActualSession(NamedTuple):
 
     user: str
     role: str
-    """``none`` if it is the user's own."""
+    """The role of the session, or ``none`` if it acts as the user itself."""
     search_path: str
     server_encoding: str
 
     def acting_as(self, role: str) -> str:
-        """Whose rights the session has after ``SET ROLE``."""
+        """Return the name of the role whose rights the session has after ``SET ROLE`` with
+        `role`."""
         return self.user if role == "none" else startup_options.truncated(role)
 
 
 class SessionCheck:
-    """The check of one login."""
+    """Compares one new session with what its address has requested."""
 
     def __init__(self, address: DatabaseAddress, tables: TableSet, warned: set[str]) -> None:
-        """`warned`: the warnings that earlier logins have logged."""
+        """`warned` has the warnings that earlier logins have logged, which are not repeated."""
         self._address = address
         self._tables = tables
         self._warned = warned
@@ -84,9 +87,10 @@ class SessionCheck:
     def verify(
         self, actual: ActualSession, local: Mapping[str, str], *, has_pooler: bool
     ) -> Operation[str]:
-        """Raise a permanent error for a wrong session. `local`: what each transaction changes.
+        """Raise a permanent error if the session has the wrong role or schema.
 
-        Returns the requested schema if the tables in another are used in its place.
+        `local` has the settings that each transaction changes. Returns the requested schema if the
+        tables of another schema are used instead, and otherwise empty text.
         """
         if actual.server_encoding not in ("UTF8", "SQL_ASCII"):
             self._warn(
@@ -112,14 +116,18 @@ class SessionCheck:
             requested_role = role
         wanted = startup_options.schemas_of(path or actual.search_path, requested_role)
         present = startup_options.schemas_of(actual.search_path, role)
-        if wanted == present or "search_path" in local:  # the application has set a path itself
+        # With a local search path, the application has chosen the schemas itself.
+        if wanted == present or "search_path" in local:
             return ""
         return (yield from self._schemas(wanted, present, actual))
 
     def _replaced_user(self, actual: ActualSession) -> str:
-        """The address's user, if the session is another's."""
+        """Return the requested user if the session belongs to another user, and otherwise empty
+        text.
+        """
         user = startup_options.truncated(self._address.settings.get("user", actual.user))
-        # Providers route by a suffix: `postgres.project` at Supabase, `admin@server` at Azure.
+        # Some providers route by a suffix of the user's name, which the session then lacks:
+        # `postgres.project` at Supabase, `admin@server` at Azure.
         if re.fullmatch(re.escape(actual.user) + r"([.@|].*)?", user):
             return ""
         self._warn("a pooler has logged in as another user", requested=user, user=actual.user)
@@ -148,7 +156,7 @@ class SessionCheck:
         found = _first(present, with_these)
         if expected or found:
             is_safe = expected in ("", found)
-        else:  # new tables must not be separated from our other tables
+        else:  # These tables don't exist yet, and must be created beside our other tables
             home = _first(wanted, with_any) or _first(present, with_any)
             is_safe = not home or _first(present, existing) in (_first(wanted, existing), home)
         path = ", ".join(map(_quoted, wanted))

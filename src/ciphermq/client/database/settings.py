@@ -54,14 +54,15 @@ _MET: Final[Mapping[str, tuple[str, ...]]] = {
     "sslsni": ("1",),
     "target_session_attrs": ("any", "prefer-standby", "primary", "read-write"),
 }
-"""Settings with the only values that our connection satisfies."""
+"""Settings that our connection can't apply, each with the values that it satisfies anyway."""
 
 _UNSUPPORTED: Final = ("dsn", "oauth_issuer", "replication", "scram_client_key", "servicefile")
 
 _VERIFIED: Final = "sslmode=verify-full with sslrootcert=system, or with your CA's file"
 _SCHEMA: Final = "write options=-csearch_path%3DSCHEMA instead, or remove it for the default schema"
 _REMEDIES: Final = {
-    # Verifying the certificate in its place, unasked, would trust CAs that the user has not named.
+    # We don't silently verify the certificate instead, because that would trust CAs that the user
+    # has not named.
     "channel_binding": (
         "its driver, asyncpg, has no channel binding. Write channel_binding=prefer, and have the "
         f"server verified by its certificate instead: {_VERIFIED}"
@@ -77,11 +78,12 @@ _REMEDIES: Final = {
 
 def check(name: str, value: str, source: str) -> None:
     """Raise `UsageError` for a setting that can be neither applied nor ignored."""
-    if (name, value) == ("sslmode", "no-verify"):  # node-postgres's word
+    if (name, value) == ("sslmode", "no-verify"):  # node-postgres's name for `require`
         raise UsageError(f"{source} has sslmode=no-verify: write sslmode=require, which means that")
     if not value or name in _APPLIED or name in _IGNORED or value in _MET.get(name, ()):
         return
-    # Any other name may be a part of a password that was not escaped.
+    # Quote only names that resemble a known setting. Any other name may be part of an unescaped
+    # password.
     known = get_close_matches(name, [*_APPLIED, *_MET, *_REMEDIES, *_UNSUPPORTED], cutoff=0.8)
     remedy = f"remove or correct it. It applies only {', '.join(sorted(_APPLIED))}"
     if values := _MET.get(name):
@@ -93,11 +95,11 @@ def check(name: str, value: str, source: str) -> None:
 
 
 def translate(settings: dict[str, str]) -> None:
-    """Replace what only libpq understands, in a connection's complete settings."""
+    """Replace, in a connection's complete `settings`, the values that only libpq understands."""
     if settings.get("requiressl") == "1":
         settings.setdefault("sslmode", "require")
     if settings.get("sslrootcert") == "system":
-        # Anybody can get a certificate from a public CA, for a name of their own.
+        # Anybody can get a certificate from a public CA, so the host name must be verified too.
         if settings.setdefault("sslmode", "verify-full") != "verify-full":
             raise UsageError("the database's sslrootcert=system needs sslmode=verify-full")
         settings["sslrootcert"] = ssl.get_default_verify_paths().cafile

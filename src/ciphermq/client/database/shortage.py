@@ -1,6 +1,6 @@
-"""Frees a service's idle connections when PostgreSQL has no slot for a further one.
+"""Frees a service's idle connections when PostgreSQL has no slot for a new connection.
 
-Otherwise the idle connections of one part could lock the other parts out forever.
+Otherwise the idle connections of one part of the service could lock the other parts out forever.
 """
 
 from __future__ import annotations
@@ -18,25 +18,28 @@ from ciphermq.client.database import failures
 T = TypeVar("T")
 
 SERVICE_IDLE_CONNECTION: Final = 30.0  # limit
-"""How long a service keeps an unused connection to PostgreSQL, except its relay's and its
-Inbox's."""
+"""How long a service keeps an unused connection to PostgreSQL. The relay's and the Inbox's own
+connections stay open.
+"""
 
 _QUEUED_LOGIN: Final = 5.0
-"""Seconds after which a login is taken to wait for a slot. A full pooler in session mode refuses
-nobody: it answers a client's first statement once another client has left."""
+"""After this many seconds, a login is assumed to be waiting for a slot. A full pooler in session
+mode doesn't refuse a client, but answers its first statement only after another client has left.
+"""
 
 _SLOT_RELEASE: Final = 0.1
-"""Seconds for the server's process of a closed connection to end, which frees its slot."""
+"""Seconds to wait for the server's process of a closed connection to end and free its slot."""
 
 
 class ConnectionShortage:
-    """Is shared by all who connect with one login. Any thread may call it."""
+    """Coordinates all connections of one login when slots run out. Any thread may use it."""
 
     def __init__(self) -> None:
         self._holders: set[WeakMethod[Callable[[], bool]]] = set()
         self._logins: dict[object, tuple[int, float]] = {}
-        """The process and the beginning of each unfinished login. In a forked child, the parent's
-        logins never end."""
+        """The process id and the start time of each unfinished login. The id lets a forked child
+        ignore its parent's logins, which never end in the child.
+        """
 
     @property
     def has_queued_login(self) -> bool:
@@ -47,17 +50,23 @@ class ConnectionShortage:
         return any(clock.source.monotonic() - each >= _QUEUED_LOGIN for each in beginnings)
 
     def release_for_queued_login(self) -> None:
-        """Treat a queued login as a refusal. Whoever keeps idle connections calls it regularly."""
+        """Free idle connections if a login seems to be queued. Owners of idle connections must call
+        this regularly.
+        """
         if self.has_queued_login:
             self._release()
 
     def on_refusal(self, release: Callable[[], bool]) -> None:
-        """Call a method after each refusal, while its object lives. The method must not block, and
-        returns whether it frees a slot."""
+        """Register a bound method to be called after each refused login, while its object lives.
+
+        The method must not block, and must return whether it frees a slot.
+        """
         self._holders.add(WeakMethod(release, self._holders.discard))
 
     def connect(self, login: Callable[[], T]) -> T:
-        """Call `login`, and once more if its refusal has freed a slot."""
+        """Call `login`. If the server has no slot and an idle connection can be freed, try once
+        more.
+        """
         try:
             with self._logging_in():
                 return login()
@@ -83,7 +92,8 @@ class ConnectionShortage:
     def _frees_slot(self, error: Exception) -> bool:
         if not failures.may_lack_slot(error):
             return False
-        # A second wait would double the timeout that the caller has chosen.
+        # Don't retry after a timeout, because that would double the wait that the caller has
+        # chosen.
         return self._release() and not failures.is_timeout(error)
 
     def _release(self) -> bool:

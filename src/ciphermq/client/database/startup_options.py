@@ -1,4 +1,4 @@
-"""Reads the server settings that an address asks for, as PostgreSQL does."""
+"""Parses the server settings that an address requests, by PostgreSQL's rules."""
 
 from __future__ import annotations
 
@@ -14,20 +14,22 @@ _NAME_BYTES: Final = 63
 
 
 def requested(options: str, server_settings: Mapping[str, str]) -> dict[str, str]:
-    """The values in libpq's `options` and asyncpg's `server_settings`, by lower-case names."""
+    """Return the settings in libpq's `options` and asyncpg's `server_settings`, by lower-case
+    name."""
     direct = {name.lower(): value for name, value in server_settings.items()}
     escaped = _WORD.findall(direct.pop("options", options))
     words = (re.sub(r"\\(.)", r"\1", word, flags=re.DOTALL) for word in escaped)
     found = {}
     for word in words:
-        if word.startswith(("-c", "--")):  # other words are for a proxy, as Neon's `endpoint=`
+        # Other words are meant for a proxy, such as Neon's `endpoint=`.
+        if word.startswith(("-c", "--")):
             name, _, value = (word[2:] or next(words, "")).partition("=")
             found[name.lower().replace("-", "_")] = value
     return found | direct
 
 
 def schemas_of(search_path: str, role: str) -> list[str]:
-    """The names in a search path, for a session of `role`."""
+    """Return the schemas in a search path, with ``$user`` replaced by `role`."""
     names = (
         quoted.replace('""', '"') or plain.translate(_LOWER)
         for quoted, plain in _SCHEMA.findall(search_path)
@@ -36,5 +38,5 @@ def schemas_of(search_path: str, role: str) -> list[str]:
 
 
 def truncated(name: str) -> str:
-    """The part of a name that PostgreSQL keeps."""
+    """Truncate a name to the length that PostgreSQL keeps."""
     return name.encode()[:_NAME_BYTES].decode(errors="ignore")

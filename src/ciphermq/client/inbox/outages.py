@@ -1,7 +1,8 @@
-"""Tells an outage of the Inbox's PostgreSQL from a message whose handler fails.
+"""Distinguishes an outage of the Inbox's PostgreSQL from a message whose handler fails.
 
-An error's class can't: a pool raises its own errors for a database that is down, and a healthy
-database ends the connection of a handler that is too slow. So the database is asked.
+The error's class is not enough: a pool raises its own errors for a database that is down, and a
+healthy database closes the connection of a handler that is too slow. So this module probes the
+database.
 """
 
 from __future__ import annotations
@@ -18,31 +19,37 @@ from ciphermq.client.database.operations import query
 from ciphermq.errors import CipherMQError, InboxError
 
 _RECOVERY: Final = 60.0
-"""Seconds after an interruption in which a pool may still have dead connections, or none."""
+"""For how many seconds after an interruption a pool may still have dead connections, or none."""
 
 _EXCUSED: Final = 3
-"""Failures of one message that an interruption excuses while the database answers. Without a bound,
-a message that outlasts an idle timeout of both connections would never become a dead letter."""
+"""How many failures of one message are blamed on an interruption although the database answers.
+Without this limit, a handler that outlasts the idle timeout of both its own and the Inbox's
+connection would be retried forever, and its message would never become a dead letter.
+"""
 
 _DISK_FULL: Final = "53100"
 _USE_DISK: Final = (
     "CREATE TEMPORARY TABLE ciphermq_probe ON COMMIT DROP AS"
     " SELECT repeat('x', 1000) FROM generate_series(1, 1000)"
 )
-"""Takes a megabyte for a moment. A server with a full disk still answers queries."""
+"""Briefly uses a megabyte of disk. A plain query is no test, because a server with a full disk
+still answers queries.
+"""
 
 _REMEMBERED: Final = 4096
 _BEFORE_BLOCK: Final = "_ciphermq_before_block"
 
 
 def mark_as_before_block(error: InboxError) -> None:
-    """Mark an error of a transaction's start, which the message's effect can't have caused."""
+    """Mark a temporary error as raised before the application's block, so not caused by the
+    message.
+    """
     setattr(error, _BEFORE_BLOCK, error.temporary)
 
 
 @contextmanager
 def before_block() -> Iterator[None]:
-    """Call `mark_as_before_block` for an error of this block."""
+    """Call `mark_as_before_block` for any `InboxError` that is raised inside this context."""
     try:
         yield
     except InboxError as error:
@@ -51,7 +58,7 @@ def before_block() -> Iterator[None]:
 
 
 class OutageProbe:
-    """Asks on an Inbox's own connection. Any thread may call it."""
+    """Probes the database on an Inbox's own connection. Any thread may use it."""
 
     def __init__(self, own: OwnConnection) -> None:
         self._own = own
@@ -59,23 +66,24 @@ class OutageProbe:
         self._excused: dict[str, int] = {}
 
     def is_outage(self, error: BaseException, message_id: str) -> bool:
-        """See `RemoteInbox.is_outage`."""
+        """Return whether `error` is due to a database outage. See `RemoteInbox.is_outage`."""
         errors = failures.causes(error)
         if any(getattr(each, _BEFORE_BLOCK, False) for each in errors):
             return True
         disconnected = any(map(failures.is_lost, errors))
         full = any(map(failures.is_full, errors))
         try:
-            # A server that is shutting down, or has no free slot, only refuses new connections.
+            # A server that is shutting down, or has no free slot, may still serve existing
+            # connections. So test a new connection after such errors.
             self._own.probe(anew=disconnected or full)
             if _DISK_FULL in map(failures.sqlstate, errors):
                 self._own.run(query(_USE_DISK))
         except CipherMQError as answer:
-            # If our own login is refused, or our address has never worked and may be wrong, the
-            # handler's error is the only evidence.
+            # A failed probe proves nothing if our login is refused, or if our address has never
+            # worked and may be wrong. The handler's error is then the only evidence.
             down = isinstance(answer, InboxError) and answer.temporary and self._own.has_connected
             return down or failures.is_database_failure(error)
-        if full:  # a slot or some space may have become free since
+        if full:  # the probe may have succeeded because a slot or disk space became free
             return self._excuses(message_id)
         recovering = clock.source.monotonic() - self._own.interrupted_at < _RECOVERY
         return recovering and any(map(failures.is_temporary, errors)) and self._excuses(message_id)

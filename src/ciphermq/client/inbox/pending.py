@@ -1,8 +1,8 @@
 """Opened batches that an Inbox stores, so that the broker may delete them at once.
 
-Stored messages that are not done are pending. A receiver holds them, or they wait in a heap for
-their time: at once after a crash, later after a nack. A batch that is delivered on arrival is never
-read back.
+A stored message is pending until it is done. Either a receiver holds the message, or it waits in a
+heap until it is due: at once after a crash, or after a delay following a nack. A batch that is
+delivered on arrival is not read back from the database.
 """
 
 from __future__ import annotations
@@ -64,8 +64,10 @@ _REKEY_REJECTED: Final = (
     "INSERT INTO ciphermq_inbox_rejected SELECT * FROM ciphermq_inbox_rekeyed",
     "DROP TABLE ciphermq_inbox_rekeyed",
 )
-"""With the id alone as its key, one sender's message would replace another's. The columns stay, so
-this is no new version of the tables: every release reads and writes both forms."""
+"""Changes the primary key of the table of rejected messages. With the id alone as the key, one
+sender's message would replace another's. The columns stay the same and every release can use both
+forms, so the schema version doesn't change.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_origin = msgspec.msgpack.Decoder(DeliveryInfo).decode
@@ -106,8 +108,9 @@ class _Due(NamedTuple):
 class PendingMessages:
     """An Inbox's pending messages.
 
-    `seq` is the number of a batch's row there. After a restore under a running receiver, another
-    batch may get that number, so one that was kept in memory counts only with the batch's id.
+    `seq` is the number of a batch's row in the Inbox. After a restore under a running receiver,
+    another batch may get that number. So a `seq` from memory is trusted only if the batch's id
+    matches too.
     """
 
     def __init__(
@@ -117,16 +120,19 @@ class PendingMessages:
         passing: Callable[[], float],
         mark: Callable[[DeliveryInfo, Bitmap], object],
     ) -> None:
-        """`clock` gives the time of day, `passing` a clock for delays. `mark` notes inside a
-        transaction that messages are done."""
+        """`clock` returns the time of day, and `passing` is the clock for delays. `mark` records,
+        inside a transaction, that messages are done.
+        """
         self._store = store
         self._clock = clock
         self._passing = passing
         self._mark = mark
         self._due: defaultdict[str, list[_Due]] = defaultdict(list)
-        """Heaps by queue. Pending messages that are not here are with a receiver."""
+        """A heap of waiting messages for each queue. All other pending messages are with a
+        receiver.
+        """
         self._wakers: defaultdict[str, list[Callable[[], None]]] = defaultdict(list)
-        """By queue: how to wake the receivers that wait for a message."""
+        """For each queue, the functions that wake the receivers which are waiting for a message."""
 
     # --- inside the Inbox's transactions ---------------------------------------------------
 
@@ -172,7 +178,7 @@ class PendingMessages:
             self._store.run("DELETE FROM ciphermq_inbox_pending WHERE seq = ?", (seq,))
 
     def restore(self, done: Callable[[DeliveryInfo], Bitmap]) -> None:
-        """Make all pending messages due at the start: the process that had them has ended.
+        """At startup, make all pending messages due, because the process that held them has ended.
 
         `done` returns the done messages of a batch.
         """
@@ -184,7 +190,8 @@ class PendingMessages:
         for seq, queue, count, opened, encoded in self._store.ask(
             "SELECT seq, queue, count, open, origin FROM ciphermq_inbox_pending ORDER BY seq"
         ):
-            # 2.0.0b2 has stored a retry queue's copy separately. The other may be done by now.
+            # 2.0.0b2 stored the copy from a retry queue separately from the original. If the other
+            # copy is done by now, this one is finished too.
             origin = _decode_origin(encoded)
             with suppress(DuplicateConflict):
                 if stale := done(origin) & bitmap.decode(opened, count):
@@ -197,19 +204,19 @@ class PendingMessages:
         return bool(self._store.ask("SELECT 1 FROM ciphermq_inbox_pending LIMIT 1"))
 
     def holds(self, seq: int, origin: DeliveryInfo) -> bool:
-        """Whether the row `seq` has pending messages of this batch."""
+        """Return whether the row `seq` has pending messages of this batch."""
         rows = self._store.ask("SELECT origin FROM ciphermq_inbox_pending WHERE seq = ?", (seq,))
         return bool(rows) and _decode_origin(rows[0][0]).batch_id == origin.batch_id
 
     # --- delivering -------------------------------------------------------------------------
 
     def next_due(self, queue: str) -> float | None:
-        """When the next pending batch of `queue` is due; None while there is none."""
+        """Return when the next pending batch of `queue` is due, or None if there is none."""
         heap = self._due[queue]
         return heap[0].at if heap else None
 
     def take(self, queue: str, flusher: AckFlusher) -> Batch | None:
-        """The next pending batch of `queue` that is due."""
+        """Take the next pending batch of `queue` that is due, or return None if there is none."""
         heap = self._due[queue]
         while heap and heap[0].at <= self._passing():
             due = heapq.heappop(heap)
@@ -217,7 +224,7 @@ class PendingMessages:
                 "SELECT open, tries, origin, plaintext FROM ciphermq_inbox_pending WHERE seq = ?",
                 (due.seq,),
             )
-            if not rows:  # done in the meantime, by its former receiver
+            if not rows:  # its former receiver has finished it in the meantime
                 continue
             opened, tries, encoded, plaintext = rows[0]
             origin = _decode_origin(encoded)
@@ -232,11 +239,11 @@ class PendingMessages:
         return None
 
     def now(self) -> float:
-        """The time on the clock for delays."""
+        """Return the time on the clock that measures delays."""
         return self._passing()
 
     def deliver_at(self, at: float, seq: int, origin: DeliveryInfo, bits: Bitmap) -> None:
-        """Deliver these messages at `at`: no receiver holds them any more."""
+        """Schedule messages that no receiver holds any more for delivery at the time `at`."""
         queue = origin.queue
         heapq.heappush(self._due[queue], _Due(at, seq, bits, origin.batch_id))
         for wake in self._wakers[queue]:
@@ -256,8 +263,10 @@ class PendingMessages:
     def again(
         self, seq: int, origin: DeliveryInfo, bits: Bitmap, delay: float | None = None
     ) -> Bitmap:
-        """Deliver these messages again after `delay` seconds, by default after a backoff; after too
-        many attempts reject them. Returns the rejected ones.
+        """Redeliver these messages after `delay` seconds, or after a back-off if `delay` is None.
+
+        Messages that have used up their attempts are rejected instead. Returns the rejected
+        messages.
         """
         rejected = 0
         with self._store.transaction():
@@ -306,14 +315,14 @@ class PendingMessages:
             self._mark(origin, bits)
 
     def rejected(self) -> Iterator[Rejected]:
-        """All rejected messages, oldest first."""
+        """Yield all rejected messages, oldest first."""
         for row in self._store.ask(
             "SELECT * FROM ciphermq_inbox_rejected ORDER BY at_ms, message_id"
         ):
             yield Rejected(*row)
 
     def rejected_among(self, origin: DeliveryInfo, bits: Bitmap) -> Bitmap:
-        """Those of these done messages that were rejected."""
+        """Return which of the done messages `bits` were rejected."""
         rows = self._store.ask(
             "SELECT message_id, queue FROM ciphermq_inbox_rejected"
             " WHERE message_id BETWEEN ? AND ? AND sender = ?",
@@ -340,8 +349,9 @@ def _levels(tries: bytes, count: int) -> Levels:
 
 
 class PendingDelivery:
-    """Settles messages with the Inbox after the broker has deleted them
-    (`messages.DeliveryHolder`)."""
+    """A `messages.DeliveryHolder` for stored messages. The broker has already deleted them, so they
+    are settled with the Inbox.
+    """
 
     __slots__ = ("_flusher", "_kept", "_origin", "_seq")
 
@@ -358,11 +368,13 @@ class PendingDelivery:
 
     @property
     def is_stored(self) -> bool:
-        """Whether the Inbox still has messages of this batch, so that no prune has forgotten it."""
+        """Whether the Inbox still has pending messages of this batch. If so, no prune has forgotten
+        it.
+        """
         return self._kept.holds(self._seq, self._origin)
 
     def ack(self, bits: Bitmap) -> None:
-        """Does nothing: the Inbox has already committed them as done."""
+        """Do nothing, because the Inbox has already committed these messages as done."""
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
         """Deliver these messages again later, or retain them for the operator."""

@@ -1,8 +1,9 @@
 """The Inbox in PostgreSQL, which workers on any number of machines share.
 
-The application's transaction notes that a message is done, on the application's connection. A
-connection of the Inbox's own does the rest: it filters duplicates before the application sees them,
-commits plain acks, and looks for gaps. Each of these can be repeated, so they outlast a failover.
+The application's transaction records that a message is done, on the application's connection. The
+Inbox's own connection does the rest: it filters duplicates before the application sees them,
+commits plain acks, and looks for gaps. Each of these operations can be repeated safely, so they
+survive a failover.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ C = TypeVar("C")
 
 _SNAPSHOT_POLLS: Final = 20
 _SNAPSHOT_POLL: Final = 0.05
-"""Seconds between the looks of `prune` for statements that began before it."""
+"""Seconds between the checks with which `prune` waits for older snapshots to end."""
 
 _log = get_logger("client")
 
@@ -120,7 +121,7 @@ class PostgresInbox(RemoteInbox):
         return tables.TABLES.sql(since)
 
     def close(self) -> None:
-        """Close its own connection. The application's connections stay open."""
+        """Close the Inbox's own connection. The application's connections stay open."""
         self._own.close()
 
     def __enter__(self) -> Self:
@@ -231,12 +232,16 @@ class PostgresInbox(RemoteInbox):
                 raise
 
     def _joined_entry(self, work: tables.Work, seq: int) -> JoinedWrite | None:
-        """Return the entry that may be sent with ``BEGIN``, or None. Only a service has the
-        connections for that."""
+        """Return the write that records `work` together with ``BEGIN``, or None if there is none.
+
+        Only a service's connections support such writes, so this base class always returns None.
+        """
         return None
 
     def _confirm(self, connection: object, work: TransactionWork) -> None:
-        """Make the entries durable for which a transaction was rolled back, before their acks."""
+        """Make the entries of duplicates durable, so that they can be acked. The transaction that
+        found those entries was rolled back.
+        """
         with work.confirming() as done, before_block():
             if done:
                 with self._application.transaction(connection, has_entry=False):
@@ -249,11 +254,10 @@ class PostgresInbox(RemoteInbox):
                     await self._application.run_async(connection, tables.confirm(done))
 
     def claim(self, connection: object, origin: DeliveryInfo, index: int) -> bool:
-        """Internal: note in the open transaction that one message is done, where there is no
-        receiver.
+        """Internal: record in the open transaction that one message is done, without a receiver.
 
-        Returns whether it is new. If not, commit all the same: that makes the earlier entry
-        durable. Raises `BatchTooOld` or `DuplicateConflict` or `InboxError`.
+        Returns whether the message is new. The caller must commit even if it is not, because that
+        makes the earlier entry durable. Raises `BatchTooOld`, `DuplicateConflict` or `InboxError`.
         """
         work = [(origin, 1 << index)]
         if not (is_new := self._application.run(connection, self._claim(work)) == [0]):
@@ -304,10 +308,11 @@ class PostgresInbox(RemoteInbox):
         return self._remember is not None and not recent
 
     def _prune_steps(self) -> Iterator[Callable[[], Operation[object]]]:
-        """The transactions that delete a limited number of messages: a receiver waits meanwhile.
+        """Yield the transactions of a prune, if one is due. A receiver waits for them, so each
+        deletes only a limited number of messages.
 
-        In a busy database, some snapshot is always older than a time that was just stored. So what
-        the former time allows is deleted first.
+        A newly stored cut-off time can't be used until all older snapshots have ended, and a busy
+        database always has one. So first delete what the previous cut-off allows.
         """
         if self._is_prune_due():
             yield self._forget
@@ -382,7 +387,8 @@ class PostgresInbox(RemoteInbox):
         self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
     ) -> None:
         if done and getattr(self._writing, "open", False):
-            # It could wait for a row of this thread's own transaction.
+            # The Inbox's own connection could wait forever for a row that this thread's open
+            # transaction has locked.
             raise UsageError("messages are acked after the Inbox's transaction, not inside it")
         self._run(self._marking(done, sightings))
 
@@ -405,7 +411,7 @@ class PostgresInbox(RemoteInbox):
     async def review_async(
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
     ) -> T:
-        # Not repeated here: the next check for gaps follows soon.
+        # A failure is not retried here, because the next check for gaps follows soon.
         return await self._own.run_async(tables.review(queue, sightings, change))
 
     # --- its own connection ------------------------------------------------------------------
@@ -428,14 +434,16 @@ class PostgresInbox(RemoteInbox):
 
 
 class _DatabaseOutage:
-    """The attempts of one operation."""
+    """Paces the retries of one operation while the database is unavailable."""
 
     def __init__(self, timeout: float) -> None:
         self._deadline = clocks.source.monotonic() + timeout
         self._backoff: Backoff | None = None
 
     def pause(self, error: InboxError) -> float:
-        """Seconds until the next attempt. Raises `error` if there is none."""
+        """Return the seconds until the next attempt, or raise `error` if it is permanent or time is
+        up.
+        """
         left = self._deadline - clocks.source.monotonic()
         if not error.temporary or left <= 0:
             raise error

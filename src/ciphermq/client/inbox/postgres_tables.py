@@ -1,14 +1,15 @@
 """The tables of an Inbox in PostgreSQL, and the operations on them.
 
-A done message is a row, whose primary key makes its effect happen once at any isolation level: a
-second transaction that inserts it waits for the first, and then finds it. One row for a batch, as
-in SQLite, would make all handlers of that batch wait for each other.
+Each done message is a row. The row's primary key makes the effect happen once at any isolation
+level: a second transaction that inserts the same key waits for the first, and then finds the row.
+One row for each batch, as in SQLite, would make all handlers of that batch wait for each other.
 
-The rows of a transaction are inserted in one order, so two transactions can't deadlock on them.
+Each transaction inserts its rows in sorted order, so two transactions can't deadlock on them.
 
-Seeing a row proves nothing: its commit may be unflushed, or cancelled while it waited for the
-standby. So whoever finds a duplicate locks a row and commits, before any ack. The lock writes to
-the WAL, which makes that commit wait for the disk and the standby, and with it all earlier ones.
+A visible row is not necessarily durable: its commit may not be flushed yet, or may have been
+cancelled while it waited for the standby. So a transaction that finds a duplicate locks a row and
+commits before any ack. The lock writes to the WAL, so that commit waits for the disk and the
+standby, which makes all earlier commits durable too.
 """
 
 from __future__ import annotations
@@ -70,12 +71,14 @@ _FIRST: Final = """
         streams bytea NOT NULL
     );
 """
-"""Messages of CipherMQ 1.x have an empty sender and no signed time, so they have `seen_ms`."""
+"""The first version of the tables. Messages of CipherMQ 1.x have an empty sender and no signed
+time, so they are pruned by `seen_ms` instead.
+"""
 
 TABLES: Final = TableSet("inbox", (_FIRST,), failure=InboxError, entries="ciphermq_inbox_done")
 
 PRUNED_TOGETHER: Final = 10_000
-"""Rows deleted in one transaction."""
+"""How many rows a prune deletes in one transaction."""
 
 T = TypeVar("T")
 
@@ -98,10 +101,13 @@ _MARK: Final = """
     ON CONFLICT DO NOTHING
     RETURNING batch_id, sender, queue, place, (SELECT before_ms FROM ciphermq_inbox_forgotten)
 """
-"""Planning costs more than the inserts. So `mark` sorts and groups, and nothing here is a join.
+"""Records messages as done. Planning costs more than the inserts, so the statement has no join, and
+`mark` does the sorting and grouping.
 
-A sighting's `seq` is random, and above those that older releases take from the column's sequence.
-Logical replication leaves a sequence behind, which would then give numbers that rows still have."""
+A sighting's `seq` is random, and above the numbers that older releases take from the column's
+sequence. The sequence is avoided because after logical replication it lags, and would repeat
+numbers that rows still have.
+"""
 _MARK_ONE: Final = """
     WITH sighted AS (
         INSERT INTO ciphermq_inbox_sighting (queue, sighting, seq) OVERRIDING SYSTEM VALUE
@@ -111,7 +117,9 @@ _MARK_ONE: Final = """
     ON CONFLICT DO NOTHING
     RETURNING batch_id, sender, queue, place, (SELECT before_ms FROM ciphermq_inbox_forgotten)
 """
-"""`_MARK` for one signed message. Arrays cost both sides more than the inserts."""
+"""`_MARK` for one signed message, without arrays, which cost client and server more than the
+inserts.
+"""
 _HAS_OTHERS: Final = """
     , CASE WHEN current_setting('transaction_isolation')
         IN ('read uncommitted', 'read committed', 'repeatable read') THEN (
@@ -119,8 +127,11 @@ _HAS_OTHERS: Final = """
         WHERE other.batch_id = ciphermq_inbox_done.batch_id ORDER BY other.sender LIMIT 1
     ) IS NOT NULL END
 """
-"""A further column for both: whether the id had entries before. Serialisable transactions would
-conflict over this read. The order makes a plan use the index, even one made for an empty table."""
+"""An extra result column for `_MARK` and `_MARK_ONE`: whether the batch id already had entries.
+
+It is NULL in serialisable transactions, which would conflict over this read. The ORDER BY makes the
+plan use the index, even a plan that was made while the table was empty.
+"""
 _PREPARE_NEW_ENTRY: Final = """
     PREPARE ciphermq_new_entry (text, text, text, int, text, text, bigint, bigint, boolean) AS
     WITH message AS (
@@ -142,8 +153,9 @@ _PREPARE_NEW_ENTRY: Final = """
     )
     SELECT FROM entered
 """
-"""`_MARK_ONE` and the checks of `done_before` in one statement. It inserts nothing if the message
-is done, if it may have been forgotten, or if its id must be new and is not."""
+"""Combines `_MARK_ONE` and the checks of `done_before` in one statement. It inserts nothing if the
+message is done, if it may have been forgotten, or if its batch id must be new and is not.
+"""
 _WITHDRAW: Final = """
     WITH unsighted AS (
         DELETE FROM ciphermq_inbox_sighting
@@ -163,20 +175,25 @@ _FIND: Final = """
     ) d ON true
     ORDER BY w.n, cardinality(d.places)
 """
-"""One statement, with one snapshot: `forget_before` commits its time before rows are deleted."""
+"""Reads the entries and the prune's cut-off time in one snapshot. `forget_before` commits that time
+before any rows are deleted, so a deleted row always comes with the time that explains it.
+"""
 _LOCK_ONE: Final = """
     SELECT 1 FROM ciphermq_inbox_done WHERE batch_id = ANY ($1::bytea[]) LIMIT 1 FOR KEY SHARE
 """
-"""The weakest lock, for which only a prune would wait. It leaves no dead row, and no change for
-logical replication."""
+"""Locks one entry, to make this transaction's commit wait for the WAL. It takes the weakest lock,
+which only a prune would wait for, and leaves no dead row and no change for logical replication.
+"""
 _SEEN_BY_ALL: Final = """
     SELECT before_ms FROM ciphermq_inbox_forgotten f WHERE NOT EXISTS (
         SELECT FROM pg_catalog.pg_stat_activity
         WHERE datname = current_database() AND usesysid IS NOT NULL AND pid <> pg_backend_pid()
             AND age(backend_xmin) >= age(f.xmin) AND age(f.xmin) > 0)
 """
-"""The stored time, if every snapshot has it. A statement with an older snapshot would insert a
-deleted entry again, and take its message for a new one. Autovacuum has no user."""
+"""Returns the stored cut-off time, but only if every snapshot can see it. A statement with an older
+snapshot would insert a deleted entry again, and mistake its message for a new one. The test of
+`usesysid` leaves out autovacuum.
+"""
 _FORGET: Final = """
     WITH signed AS (
         SELECT ctid FROM ciphermq_inbox_done WHERE batch_id < $1::bytea AND sender <> ''
@@ -190,14 +207,16 @@ _FORGET: Final = """
         RETURNING 1
     ) SELECT count(*) FROM gone
 """
-"""Each order is that of an index. Otherwise each step of a large prune could scan the table, as
-it would for ``seen_ms IS NULL``, which a planner without statistics takes to be rare."""
+"""Deletes one step's old entries. Each ORDER BY matches an index, so that the steps of a large
+prune don't each scan the table. The condition ``seen_ms IS NULL`` would cause such a scan, because
+a planner without statistics assumes that it is rare.
+"""
 
 
 def find(work: Work, marked: Mapping[_Key, Bitmap] | None = None) -> Operation[list[Known]]:
-    """What is known of each batch, of which these messages have arrived.
+    """Return for each batch in `work` its done messages, or the error with which to refuse it.
 
-    `marked`: the entries that this transaction has made, which don't count.
+    `marked` has the entries that this transaction has made itself, which don't count as done.
     """
     origins = [origin for origin, _ in work]
     rows = yield Sql(
@@ -210,18 +229,21 @@ def find(work: Work, marked: Mapping[_Key, Bitmap] | None = None) -> Operation[l
             same = digest == origin.digest[:SHORT_DIGEST]
             earlier = bitmap.of(places or ()) & ~(marked or {}).get(_key(origin, queue), 0)
             if earlier and queue == queue_of(origin):
-                reused = not same  # the digest with the most messages comes last, and decides
+                # The digest with the most messages comes last in the result, so that digest
+                # decides.
+                reused = not same
             if same:
                 entries[queue] = earlier
         done = entries.get(queue_of(origin), 0) | done_elsewhere(origin, entries)
-        # Some rows of an old batch may be deleted, and others not yet.
+        # A prune may have deleted only some rows of an old batch. So check the batch's age whenever
+        # a message is not known to be done.
         error = too_old(origin, rows[0][4] or 0, _PLACE) if live & ~done else None
         found.append(reused_id(origin) if reused else error or done)
     return found
 
 
 def duplicates(work: Work, known: Sequence[Known]) -> list[bytes]:
-    """The ids of the batches of which a done message has arrived."""
+    """Return the ids of the batches in which an arrived message is already done."""
     return [
         origin.batch_id
         for (origin, live), done in zip(work, known, strict=True)
@@ -230,15 +252,17 @@ def duplicates(work: Work, known: Sequence[Known]) -> list[bytes]:
 
 
 def find_durably(work: Work) -> Operation[list[Known]]:
-    """`find`, such that the duplicates' entries are durable once this transaction is committed."""
+    """Do what `find` does, and make the duplicates' entries durable when this transaction
+    commits."""
     while True:
         known = yield from find(work)
         if not (seen := duplicates(work, known)) or (yield Sql(_LOCK_ONE, seen)):
-            return known  # otherwise a prune has come between the two
+            # If there was no row to lock, a prune has just deleted it, and the loop looks again.
+            return known
 
 
 def confirm(work: Work) -> Operation[None]:
-    """Make entries durable that an earlier transaction has seen. Raises if they are gone."""
+    """Make durable the entries that an earlier transaction has seen, or raise if they are gone."""
     for (_, bits), known in zip(work, (yield from find_durably(work)), strict=True):
         if isinstance(known, BatchError):
             raise known
@@ -247,7 +271,9 @@ def confirm(work: Work) -> Operation[None]:
 
 
 def finish(work: Work, sightings: Sequence[Sighting], now_ms: int) -> Operation[None]:
-    """`mark` acked messages. Their entries are durable after the commit, whoever has made them."""
+    """Mark acked messages as done. After the commit their entries are durable, even if another
+    transaction has inserted them.
+    """
     marks = yield from mark(work, sightings, now_ms)
     if work and not marks.new:
         yield Sql(_LOCK_ONE, [origin.batch_id for origin, _ in work])
@@ -258,15 +284,16 @@ class Marks(NamedTuple):
 
     new: dict[_Key, Bitmap]
     before_ms: int
-    """If there are new entries, the time before which batches may be forgotten."""
+    """The time before which batches may have been forgotten, or 0 if there are no new entries."""
     with_others: set[bytes] | None
-    """The ids of new entries that have had others before; None: that is not known."""
+    """The batch ids among the new entries that already had entries, or None if that is not
+    known."""
 
 
 def mark(
     work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0, searches: bool = False
 ) -> Operation[Marks]:
-    """Note that these messages are done. `searches`: whether to find `Marks.with_others`."""
+    """Record that these messages are done. With `searches`, also fill `Marks.with_others`."""
     seq = seq or new_seq()
     parts = sorted(
         (*_key(origin, queue), *span, origin.digest[:SHORT_DIGEST])
@@ -297,16 +324,17 @@ def mark(
 def claim(
     work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0
 ) -> Operation[list[Bitmap]]:
-    """`mark` these messages, and return those of each batch that were done before.
+    """Mark these messages as done, and return for each batch the messages that were done before.
 
-    Raises `BatchTooOld` or `DuplicateConflict`: then the caller must roll back.
+    Raises `BatchTooOld` or `DuplicateConflict`, after which the caller must roll back.
     """
     return (yield from done_before(work, (yield from mark(work, sightings, now_ms, seq))))
 
 
 def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int) -> JoinedWrite | None:
-    """Return a write that does the work of `claim` for one plainly new message, or None if these
-    messages need `claim` in any case."""
+    """Return a write that does the work of `claim` for a single message at its first delivery, or
+    None if these messages need `claim` itself.
+    """
     if bits.bit_count() != 1 or not origin.sender or not is_first_delivery(origin):
         return None
     queue = queue_of(origin)
@@ -315,7 +343,7 @@ def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int) -> JoinedWrite | Non
         if origin.sighting.queue != queue:
             return None
         sighting = seen_numbers.encode(sightings_of([(origin, bits)])[0])
-    # The Inbox has looked up the id of a larger batch before its delivery.
+    # For a batch of several messages, the Inbox has already looked up the id before delivery.
     id_must_be_new = origin.count == 1
     execute = (
         f"EXECUTE ciphermq_new_entry ('{origin.batch_id.hex()}', '{origin.sender.encode().hex()}',"
@@ -327,7 +355,7 @@ def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int) -> JoinedWrite | Non
 
 
 def done_before(work: Work, marks: Marks) -> Operation[list[Bitmap]]:
-    """The second half of `claim`."""
+    """Return for each batch the messages that were done before `mark`. This completes `claim`."""
     marked, before_ms, with_others = marks
     done = []
     for origin, bits in work:
@@ -335,7 +363,8 @@ def done_before(work: Work, marks: Marks) -> Operation[list[Bitmap]]:
         if new and (error := too_old(origin, before_ms, _PLACE)):
             raise error
         done.append(bits & ~new)
-    # Most messages need no query, which would also make serialisable transactions conflict.
+    # Query only for the doubtful messages. Most need no query, and a query would also make
+    # serialisable transactions conflict.
     doubtful = [
         at
         for at, (origin, _) in enumerate(work)
@@ -353,21 +382,22 @@ def done_before(work: Work, marks: Marks) -> Operation[list[Bitmap]]:
 
 
 def withdraw(work: Work, kept: Sequence[Sighting], seq: int, claimed: int) -> Operation[None]:
-    """Take back a part of this transaction's `claim` of `claimed` single messages.
+    """Delete the entries of `work`, a part of this transaction's `claim` of `claimed` messages.
 
-    `kept` replaces the sightings, which the claim has numbered from `seq`.
+    The claim's sightings, which are numbered from `seq`, are replaced by `kept`.
     """
     keys = [(*_key(origin, queue_of(origin)), bits.bit_length() - 1) for origin, bits in work]
     columns = map(list, zip(*keys, strict=True))
     rows = yield Sql(_WITHDRAW, *columns, work[0][0].queue, seq, seq + claimed)
-    if len(rows) != len(work):  # the commit would call a message done that has had no call
+    # Otherwise the commit would record a message as done that was never handled.
+    if len(rows) != len(work):
         raise TABLES.error("the inbox can't delete entries of its own transaction")
     if kept:
         yield from mark((), kept, 0, seq)
 
 
 def new_seq() -> int:
-    """The first of a transaction's numbers for sightings. See `_MARK`."""
+    """Return a random first `seq` for a transaction's sightings. `_MARK` explains why."""
     return 1 << 62 | chance.ids.getrandbits(61)
 
 
@@ -379,7 +409,9 @@ def _may_be_retried(origin: DeliveryInfo) -> bool:
 def review(
     queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
 ) -> Operation[T]:
-    """See `InboxBase.review`. The queue's row is locked, which no application's transaction is."""
+    """Implement `InboxBase.review`. It locks the queue's row, which no application's transaction
+    touches.
+    """
     stored = yield from _lock_streams_row(queue)
     rows = yield Sql(
         "DELETE FROM ciphermq_inbox_sighting WHERE queue = $1::text RETURNING sighting",
@@ -393,7 +425,7 @@ def review(
 
 
 def _lock_streams_row(name: str) -> Operation[bytes]:
-    """Lock a row of `ciphermq_inbox_streams`, which may be new, and return its content."""
+    """Lock a row of `ciphermq_inbox_streams`, creating it if necessary, and return its content."""
     ((stored,),) = yield Sql(
         "INSERT INTO ciphermq_inbox_streams AS s VALUES ($1::text, '') ON CONFLICT (queue)"
         " DO UPDATE SET queue = s.queue RETURNING streams",
@@ -419,8 +451,8 @@ def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
     )
     if notes != stored_notes:
         yield from _update_streams_row(prune_history.ROW, notes)
-    # Only as far as batches are deleted. If all clocks are ahead, a later time would have every
-    # new batch refused after their correction.
+    # Advance the cut-off only as far as batches are really deleted. If all clocks are ahead, a
+    # later cut-off would make the Inbox refuse every new batch once the clocks are corrected.
     old = yield Sql(
         "SELECT batch_id FROM ciphermq_inbox_done WHERE sender <> '' AND batch_id < $1::bytea"
         " ORDER BY batch_id DESC LIMIT 1",
@@ -436,7 +468,8 @@ def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
 
 
 def forgettable() -> Operation[int | None]:
-    """The time before which batches may be deleted; None while an older snapshot exists."""
+    """Return the time before which batches may be deleted, or None while an older snapshot
+    exists."""
     rows = yield Sql(_SEEN_BY_ALL)
     if not rows and (yield Sql("SELECT 1 FROM ciphermq_inbox_forgotten")):
         return None
@@ -444,7 +477,8 @@ def forgettable() -> Operation[int | None]:
 
 
 def forget(seen_before_ms: int) -> Operation[int]:
-    """Delete up to `PRUNED_TOGETHER` messages from before that time, and return how many."""
+    """Delete up to `PRUNED_TOGETHER` entries from before `seen_before_ms`, and return their
+    number."""
     before_ms = max(0, min((yield from forgettable()) or 0, seen_before_ms))
     rows = yield Sql(_FORGET, before_ms.to_bytes(6, "big"), seen_before_ms, PRUNED_TOGETHER)
     return int(rows[0][0])

@@ -26,7 +26,7 @@ _HOUR_MS: Final = 3_600_000
 class _Note(NamedTuple):
     at_ms: int
     newest_ms: int
-    """When the newest batch that the Inbox had at `at_ms` was made."""
+    """The creation time of the newest batch that the Inbox had at `at_ms`."""
 
 
 class PruneDecision(NamedTuple):
@@ -39,9 +39,9 @@ class PruneDecision(NamedTuple):
 
 
 def decide(stored_notes: bytes, *, now_ms: int, newest_ms: int, remember_ms: int) -> PruneDecision:
-    """Decide on a prune. `newest_ms` is when the Inbox's newest batch was made, or 0."""
-    # Either time can come from a clock that is ahead, which must not make the Inbox forget
-    # everything.
+    """Decide how far a prune may go. `newest_ms` is the creation time of the newest batch, or 0."""
+    # Either `newest_ms` or `now_ms` may come from a clock that is ahead. Use the earlier time, so
+    # that a wrong clock doesn't make the Inbox forget everything.
     newest_ms = min(newest_ms, now_ms)
     notes = [note for note in _decode(stored_notes) if note.at_ms <= _latest_valid_ms(now_ms)]
     expired = [note for note in notes if note.at_ms <= now_ms - remember_ms]
@@ -61,7 +61,9 @@ def decide(stored_notes: bytes, *, now_ms: int, newest_ms: int, remember_ms: int
 
 
 def _latest_valid_ms(now_ms: int) -> int:
-    """A later note is from a clock that was ahead, and would hold up all notes behind it."""
+    """Return the latest plausible time of a note. A later note is from a clock that was ahead, and
+    would hold up all notes after it.
+    """
     return now_ms + limits.CLOCK_SKEW * 1000
 
 

@@ -1,12 +1,12 @@
 """The Inbox: makes the effect of a message happen exactly once.
 
 The broker delivers at least once: after a crash between its work and its ack, a receiver gets the
-message again. The Inbox remembers in a SQLite database what is done: a row for each batch with a
-bitmap, keyed by verified sender and batch id. Messages that are done are acked and counted, and the
-application doesn't get them again.
+message again. The Inbox remembers in a SQLite database what is done. It has a row with a bitmap for
+each batch, keyed by the verified sender and the batch id. Messages that are already done are acked
+and counted, and the application doesn't get them again.
 
-A crash could still come between the work and the note that it is done. So both are one transaction:
-the application writes its effect into the same database::
+A crash could still happen between the work and the record that the work is done. So both share one
+transaction, in which the application writes its effect into the same database::
 
     with inbox.transaction(message) as db:
         db.execute("INSERT INTO payments ...")
@@ -100,7 +100,7 @@ class Inbox(InboxBase):
     ) -> None:
         self.store_payloads = store_payloads
         self.duplicates = 0
-        """Messages that were filtered out as duplicates."""
+        """The number of messages that were filtered out as duplicates."""
         self._clock = from_source(clock)
         self._lock: int | None = None
         try:
@@ -115,7 +115,7 @@ class Inbox(InboxBase):
         except BaseException:
             self._unclaim()
             raise
-        # Delays must not depend on changes of the clock.
+        # Measure delays on a monotonic clock, unless the caller has supplied its own clock.
         self._passing = from_source(time.monotonic if clock is time.time else clock)
         self._kept = PendingMessages(self._store, self._clock, self._passing, self._mark)
         try:
@@ -272,14 +272,16 @@ class Inbox(InboxBase):
         if not 0 <= self._clock() - self._pruned_at < STORE_PRUNE:
             self.prune()
         batches = []
-        # A payload that came in chunks stays with the broker until its message is done.
+        # A payload that came in chunks is not stored here. It stays with the broker until its
+        # message is done.
         for kept, some in groupby(
             arrivals, lambda each: self.store_payloads and not each.messages.in_pieces
         ):
             if kept:
                 batches += self._keep(list(some), teller)
                 continue
-            # All are looked up first: after an error, the caller brings them all again.
+            # Look all batches up before filtering any, because after an error the caller passes all
+            # of them again.
             for arrival, known in [(each, self._look_up(each)) for each in some]:
                 batches += self._filter(arrival, known, teller)
         return batches
@@ -297,7 +299,11 @@ class Inbox(InboxBase):
         return not isinstance(known, BatchError) and bool(known & message.bits)
 
     def _known(self, origin: DeliveryInfo, acking: Bitmap = 0) -> Known:
-        """`acking`: the messages that are acked if they are done."""
+        """Return the batch's done messages, or the error with which to refuse it.
+
+        `acking` are the messages that the caller will ack if they are done. Their entries are
+        synced first.
+        """
         try:
             done = self._rows.admitted(origin)
         except (DuplicateConflict, BatchTooOld) as error:
@@ -307,7 +313,9 @@ class Inbox(InboxBase):
         return done
 
     def _keep(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
-        """Store the new messages in one transaction, and then ack all to the broker."""
+        """Store the new messages in one transaction, and then ack all arrived messages to the
+        broker.
+        """
         stored = []
         with self._store.transaction():
             for arrival in arrivals:
@@ -318,15 +326,18 @@ class Inbox(InboxBase):
                 sqlite_streams.add(self._store, sightings_of([(arrival.origin, arrival.live)]))
                 origin = replace(arrival.origin, sighting=None)
                 fresh = arrival.live & ~known
-                if (seq := self._mark(origin, 0)) is not None:  # otherwise all of it is done
+                # None means that the batch is done or may have been forgotten.
+                if (seq := self._mark(origin, 0)) is not None:
                     fresh = self._kept.add(seq, origin, arrival.messages, fresh)
                 stored.append((arrival, origin, arrival.live & known, fresh, seq))
         if any(arrival.live & ~fresh for arrival, _, _, fresh, _ in stored):
-            self._store.sync_log()  # duplicates have given the commit nothing to write
+            # With only duplicates the commit wrote nothing, and so has not synced their entries.
+            self._store.sync_log()
         batches = []
         for arrival, origin, done, fresh, seq in stored:
             self.duplicates += (arrival.live & ~fresh).bit_count()
-            if origin.receipts and done:  # first, so that the ack can wait for the receipt
+            # Issue the receipts before the ack, so that the ack can wait for them.
+            if origin.receipts and done:
                 rejected = self._kept.rejected_among(origin, done)
                 teller.receipt(origin, done & ~rejected, rejected=False)
                 teller.receipt(origin, rejected, rejected=True)
@@ -345,8 +356,9 @@ class Inbox(InboxBase):
         work = [(settling.origin, bits) for settling, bits in done]
         with self._store.transaction():
             for origin, bits in work:
-                # Another receiver has done another batch of that id meanwhile. That fault of the
-                # sender must not undo the commit of the other messages.
+                # The sender may have reused the id for another batch, which another receiver has
+                # finished in the meantime. That fault must not undo the commit of the other
+                # messages.
                 with suppress(DuplicateConflict):
                     self._mark(origin, bits)
             sqlite_streams.add(self._store, [*sightings_of(work), *sightings])

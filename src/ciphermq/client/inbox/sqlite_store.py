@@ -1,4 +1,5 @@
-"""An Inbox's connection to SQLite, on which "done" survives a power cut."""
+"""An Inbox's connection to SQLite, on which the record that a message is done survives a power
+cut."""
 
 from __future__ import annotations
 
@@ -12,13 +13,15 @@ from ciphermq._common import system
 from ciphermq.client.sqlite import SqliteStore
 
 _FULL: Final = 2
-"""The least ``PRAGMA synchronous`` that syncs each commit in WAL mode, as our own files have it."""
+"""The lowest ``PRAGMA synchronous`` that syncs each commit in WAL mode, which our own files use."""
 _EXTRA: Final = 3
-"""An application's file may have a rollback journal, whose deletion only this level syncs."""
+"""The level for an application's file. That file may use a rollback journal, and only this level
+syncs the journal's deletion.
+"""
 
 
 class DurableStore(SqliteStore):
-    """Syncs its commits whatever the connection's setting, since an ack follows each of them."""
+    """A store that syncs each commit whatever the connection's setting, because an ack follows."""
 
     check_file: Callable[[], None] | None = None
     """Raises an error if the connection's file is no longer the database. It is called at both
@@ -26,7 +29,9 @@ class DurableStore(SqliteStore):
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
-        """See `SqliteStore.transaction`. The application's own transactions keep its setting."""
+        """Run a `SqliteStore.transaction` whose commit is synced. The connection's own setting is
+        restored afterwards, for the application's transactions.
+        """
         self._check_file()
         ((level,),) = self.ask("PRAGMA synchronous")
         needed = _FULL if self._owned else _EXTRA
@@ -47,11 +52,12 @@ class DurableStore(SqliteStore):
             self.check_file()
 
     def sync_log(self) -> None:
-        """Make the commits that are visible now durable, before a duplicate is acked.
+        """Make all visible commits durable. This is needed before a duplicate is acked.
 
-        Their process may have been killed between its write and its sync. This takes no lock, so
-        it works beside another process's transaction. SQLite has no locks on the log's file, which
-        closing it would drop.
+        The process that committed may have been killed between its write and its sync. This method
+        takes no lock, so it works during another process's transaction. Closing a file drops a
+        process's locks on it, but that is harmless here, because SQLite holds no locks on the log
+        file.
         """
         self._check_file()
         if self.path is None:

@@ -1,7 +1,8 @@
-"""The tables in which an Inbox in SQLite keeps the numbers that its receivers have settled.
+"""The tables in which an Inbox in SQLite keeps the sequence numbers that its receivers have
+settled.
 
-They are made when there is something to store, and are no new version of the Inbox's tables: a
-released program can still open the file.
+The tables are created when there is something to store. They don't raise the Inbox's schema
+version, so earlier releases can still open the file.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def review(
     sightings: Sequence[Sighting],
     change: Callable[[SeenStreams], T],
 ) -> T:
-    """See `InboxBase.review`."""
+    """Implement `InboxBase.review` for SQLite."""
     made = "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_inbox_streams'"
     if not sightings and not store.ask(made):
         result = change(streams := SeenStreams())
@@ -69,8 +70,10 @@ def review(
 
 
 def read_row(store: SqliteStore, name: str) -> bytes | None:
-    """Return a row of `ciphermq_inbox_streams`, or None if it is missing. The caller's transaction
-    creates the tables if necessary."""
+    """Return a row of `ciphermq_inbox_streams`, or None if it is missing.
+
+    This creates the tables if necessary, in the caller's transaction.
+    """
     _create(store)
     found = store.ask("SELECT streams FROM ciphermq_inbox_streams WHERE queue = ?", (name,))
     return bytes(found[0][0]) if found else None
@@ -82,6 +85,7 @@ def write_row(store: SqliteStore, name: str, content: bytes) -> None:
 
 
 def _create(store: SqliteStore) -> None:
-    # Each time: the transaction that made them may have been rolled back.
+    # Run these statements each time, because the transaction that created the tables may have been
+    # rolled back.
     for statement in _TABLES:
         store.run(statement)

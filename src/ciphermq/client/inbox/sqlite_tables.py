@@ -1,22 +1,22 @@
-"""An Inbox's tables: which batches are done, and which messages of those in progress.
+"""An Inbox's tables, which record the done batches and the done messages of unfinished batches.
 
 A done batch is a row of some 40 bytes in a table without a further index, so that it can be
-retained forever: the number of its queue and sender, its id, and a part of its digest. Ids begin
-with the time, so the rows of one sender are written in sequence. Every other batch has a row in
-`ciphermq_inbox_batch`, with a bitmap of its messages.
+retained forever. The row has a number for the queue and sender, the batch's id, and a part of its
+digest. Ids begin with the time, so the rows of one sender are written in sequence. An unfinished
+batch has a row in `ciphermq_inbox_batch`, with a bitmap of its done messages.
 
 A batch that an exchange routed to several queues is done once for each of them, even if they share
 an Inbox. A queue's dead letters count as that queue's, and a direct message counts for the queue
 that it was sent to (`inbox_base.queue_of`).
 
-Messages from an Outbox are known by the ids of their runs. A released program that has used this
-file, or still shares it, knows them by the batch that carried them. So both are noted, and either
-makes a message done.
+Messages from an Outbox are identified by the ids of their runs. An earlier release that has used
+this file, or still shares it, identifies them by their carrier, the batch that delivered them. So
+both ids are recorded, and either one makes a message count as done.
 
-With a limited memory, the Inbox stores the time before which batches may have been forgotten. It
-refuses unknown batches that are older, since they may have been done. It compares that time with
-the one in the batch's id, which the sender has signed. So neither a clock that jumps nor a broker
-can make it accept a forgotten batch.
+With `remember`, the Inbox stores the time before which batches may have been forgotten. It refuses
+unknown batches that are older, because they may have been done. It compares the stored time with
+the time in the batch's id, which the sender has signed. So neither a clock that jumps nor a broker
+can make the Inbox accept a forgotten batch.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ _FIRST: Final = f"""
     {pending.SCHEMA}
 """
 
-# The old table is dropped, not changed, so that a program that knows only that one stops, instead
-# of repeating what this one has done. It forgot batches after 31 days, in which clocks may have
-# differed by `limits.CLOCK_SKEW`.
+# The migration drops the old table instead of changing it. A program that knows only the old table
+# then stops, instead of repeating messages that this release has handled. The old table forgot
+# batches after 31 days, and the new cut-off allows for a clock skew of `limits.CLOCK_SKEW`.
 _SECOND: Final = """
     CREATE TABLE ciphermq_inbox_source (
         number INTEGER PRIMARY KEY,
@@ -107,20 +107,22 @@ SCHEMA: Final = (_FIRST, _SECOND)
 
 _DIGEST: Final = 16
 _TOGETHER: Final = 10_000
-"""Rows deleted in one transaction: other processes may be waiting to write."""
+"""How many rows one transaction deletes. Other processes may be waiting for the write lock."""
 
 
 _SOURCES: Final = """
     SELECT number FROM ciphermq_inbox_source WHERE sender = ? AND queue IN (?, '')
 """
-"""One row or two, or none before the first batch. A source is never removed."""
+"""Finds the sources of a sender and a queue: one or two, or none before the first batch. A source
+is never removed.
+"""
 _FIND: Final = """
     SELECT digest, x'', NULL FROM ciphermq_inbox_done
         WHERE batch_id = :id AND source IN (:one, :other)
     UNION ALL SELECT digest, done, seq FROM ciphermq_inbox_batch
         WHERE batch_id = :id AND source IN (:one, :other)
 """
-"""With the sources' numbers as values: SQLite takes five times as long to join them."""
+"""Finds a batch. The sources' numbers are parameters, because a join takes five times as long."""
 _ELSEWHERE: Final = """
     SELECT queue, digest, x'' FROM ciphermq_inbox_source CROSS JOIN ciphermq_inbox_done
         WHERE sender = :sender AND queue != :queue AND source = number AND batch_id = :id
@@ -166,7 +168,7 @@ class _DoneBatch(NamedTuple):
 
 
 Carriers = dict[tuple[object, ...], Bitmap]
-"""The done messages of the carriers that one transaction has looked up."""
+"""Caches the done messages of each carrier that one transaction has looked up."""
 
 _UNKNOWN: Final = _DoneBatch(0, None)
 
@@ -181,27 +183,31 @@ class InboxTables:
         remember: float | None,
         on_done: Callable[[int, int, Bitmap], None],
     ) -> None:
-        """`remember`: see `Inbox`. `on_done` is called when messages in progress are done, with the
-        row's number, the batch's message count, and the messages."""
+        """`Inbox` explains `remember`. `on_done` is called when messages of an unfinished batch
+        become done. It gets the row's number, the batch's message count, and the messages.
+        """
         self._store = store
         self._clock = clock
         self._remember = check_remember(remember)
         self._on_done = on_done
 
     def done(self, origin: DeliveryInfo) -> Bitmap:
-        """Which messages of this batch are done. Raises `DuplicateConflict` when its sender has
-        used the id for another batch."""
+        """Return the done messages of this batch.
+
+        Raises `DuplicateConflict` if the sender has used the batch's id for another batch.
+        """
         return (
             self._find(origin).done | self._done_elsewhere(origin) | self._done_in_carrier(origin)
         )
 
     def admitted(self, origin: DeliveryInfo, carriers: Carriers | None = None) -> Bitmap:
-        """Like `done`, for a batch whose messages are to be delivered or to have their effect.
+        """Do what `done` does, for a batch whose messages are about to be delivered or handled.
 
-        Raises `BatchTooOld` if it may have been forgotten.
+        Raises `BatchTooOld` if the batch may have been forgotten.
         """
         known = self._find(origin)
-        # In this order: `prune` writes its time before it deletes batches.
+        # Read the cut-off time after the batch: `prune` writes that time before it deletes batches,
+        # so a batch that was just deleted is always found too old.
         if known is _UNKNOWN:
             error = too_old(origin, self._forgotten_ms(), self._store.place)
             if error is not None:
@@ -232,7 +238,7 @@ class InboxTables:
         return known[key] >> origin.carrier.start & bitmap.full(origin.count)
 
     def mark_all(self, work: Iterable[tuple[DeliveryInfo, Bitmap]]) -> None:
-        """`mark` each, with one write for the runs of a carrier."""
+        """Call `mark` for each item of `work`, with only one write for all runs of a carrier."""
         carriers: dict[tuple[object, ...], tuple[DeliveryInfo, Bitmap]] = {}
         for origin, bits in work:
             if not bits:
@@ -246,19 +252,23 @@ class InboxTables:
                 self.mark(carrier, bits)
 
     def mark(self, origin: DeliveryInfo, bits: Bitmap) -> int | None:
-        """Note that these messages are done too.
+        """Add these messages to the batch's done messages.
 
-        Returns the number of the batch's row; None when all of it is done, or may be forgotten.
+        Returns the number of the batch's row, or None if the whole batch is done or may have been
+        forgotten.
         """
         if bits and (carrier := _carrier_of(origin)) is not None and origin.carrier is not None:
-            # A sender that uses the carrier's id again must not keep a stored message from ending.
+            # If the sender has reused the carrier's id, a stored message must still be able to
+            # finish.
             with suppress(DuplicateConflict):
                 self.mark(carrier, bits << origin.carrier.start)
         if bits and retry_queue_of(origin):
             with suppress(DuplicateConflict):
                 self.mark(replace(origin, routing_key="", receiver="", carrier=None), bits)
         known = self._find(origin)
-        if bits & known.done:  # the caller's commit may have nothing to write
+        # These messages are already done, so the caller's commit may write nothing, and sync
+        # nothing.
+        if bits & known.done:
             self._store.sync_log()
         done, seq = known.done | bits, known.seq
         whole = done == bitmap.full(origin.count)
@@ -285,7 +295,8 @@ class InboxTables:
         sources = self._store.ask(_SOURCES, (origin.sender or "", queue_of(origin)))
         if not sources:
             return _UNKNOWN
-        # One statement: another receiver may be moving the batch from one table to the other.
+        # Another receiver may be moving the batch between the two tables, so read both in one
+        # statement.
         rows = self._store.ask(
             _FIND, {"id": origin.batch_id, "one": sources[0][0], "other": sources[-1][0]}
         )
@@ -322,7 +333,7 @@ class InboxTables:
         return int(number or 0)
 
     def _source(self, origin: DeliveryInfo) -> int:
-        """The number of its queue and sender, assigned if they are new."""
+        """Return the number of the batch's queue and sender, and assign one if they are new."""
         source = queue_of(origin), origin.sender or ""
         rows = self._store.ask(
             "SELECT number FROM ciphermq_inbox_source WHERE queue = ? AND sender = ?", source
@@ -340,21 +351,25 @@ class InboxTables:
     # --- forgetting ---------------------------------------------------------------------------
 
     def prune(self) -> int:
-        """Forget what has been done for longer than `remember`, and return how many batches."""
+        """Forget the batches that have been done for longer than `remember`, and return their
+        number.
+        """
         return sum(self.prune_in_steps())
 
     def prune_in_steps(self) -> Iterator[int]:
-        """Yield how many batches each transaction has deleted. The caller may stop after any."""
+        """Prune, and yield how many batches each transaction has deleted. The caller may stop
+        early.
+        """
         if self._remember is None:
             return
         remember_ms, now_ms = int(self._remember * 1000), self._now_ms()
         old_ms = self._decide_on_prune(now_ms, remember_ms)
-        # Only as far as batches are deleted. If all clocks are ahead, a later time would have
-        # every new batch refused after their correction.
+        # Advance the cut-off only as far as batches are really deleted. If all clocks are ahead, a
+        # later cut-off would make the Inbox refuse every new batch once the clocks are corrected.
         old = self._store.ask(_NEWEST_BEFORE, {"id": old_ms.to_bytes(6, "big")})
         before_ms = max((made_ms(each) + 1 for row in old for each in row if each), default=0)
         with self._store.transaction():
-            # Stored before anything is deleted.
+            # Store the cut-off before deleting anything, so that no forgotten batch is accepted.
             if before_ms > self._forgotten_ms():
                 self._store.run("DELETE FROM ciphermq_inbox_forgotten")
                 self._store.run("INSERT INTO ciphermq_inbox_forgotten VALUES (?)", (before_ms,))
@@ -395,7 +410,9 @@ def _name_of(carrier: DeliveryInfo) -> tuple[object, ...]:
 
 
 def _carrier_of(origin: DeliveryInfo) -> DeliveryInfo | None:
-    """The batch by which a released program knows these messages, if that has another id."""
+    """Return the carrier by which earlier releases identify these messages, or None if they have no
+    such second id.
+    """
     carrier = origin.carrier
     if carrier is None or carrier.again or carrier.batch_id == origin.batch_id:
         return None
