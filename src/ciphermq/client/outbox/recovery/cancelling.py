@@ -154,7 +154,7 @@ def _queues() -> Operation[dict[int, list[tuple[str, tuple[str, ...]]]]]:
     rows = yield Sql(
         "SELECT id, receivers, routing_key FROM ciphermq_outbox_route WHERE exchange = ''"
     )
-    queues = {}
+    queues: dict[int, list[tuple[str, tuple[str, ...]]]] = {}
     for route, names, queue in rows:
         receivers = tuple(names.split(","))
         queues[route] = [(queue, receivers)] if queue else [(name, (name,)) for name in receivers]
