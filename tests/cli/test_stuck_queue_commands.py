@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from ciphermq import sync
+from ciphermq import Outbox, sync
 from ciphermq.cli.main import run
+from ciphermq.protocol import ids
 from cli.live import broker, deployment
 from cli.stored import run_json
 
@@ -56,3 +57,36 @@ def test_one_dead_letter_is_shown_dropped_and_redriven(capsys: Capture) -> None:
     _, done = run_json(capsys, "dead", "redrive", "bob", bad)
     assert (done["messages"], done["left"]) == (1, 1)
     assert run_json(capsys, "dead", "list", "bob")[1][0]["broker_ids"] == [stays]
+
+
+def test_a_decoy_under_an_outboxs_id_does_not_hide_the_real_dead_letter(
+    deployment, tmp_path, monkeypatch, capsys: Capture
+) -> None:
+    with (
+        Outbox(tmp_path / "outbox.db", identity=deployment.load("alice")) as outbox,
+        sync.connect(identity="alice") as alice,
+        sync.connect(identity="bob") as bob,
+    ):
+        wanted = outbox.add("real", to="bob")
+        alice.drain(outbox)
+        with monkeypatch.context() as forger:
+            forger.setattr(ids, "new_batch_id", lambda _: ids.batch_of(wanted))
+            bob.sender("bob").send("decoy")
+        for _ in range(2):
+            (message,) = bob.fetch("bob", 1)
+            message.reject()
+
+    def dead_letters() -> dict[str, list[str]]:
+        _, rows = run_json(capsys, "dead", "list", "bob")
+        return {row["sender"]: row["broker_ids"] for row in rows}
+
+    before = dead_letters()
+    (real,) = before["alice"]
+    assert before["bob"] == [wanted]
+    for command, *options in (["show"], ["redrive"], ["drop", "--yes"]):
+        assert run(["dead", command, "bob", wanted, *options, "-i", "bob"]) == 2
+        assert f"{real} from alice, {wanted} from bob" in capsys.readouterr().err
+    assert dead_letters() == before
+    assert run(["dead", "drop", "bob", real, "--yes", "-i", "bob"]) == 0
+    assert dead_letters() == {"bob": [wanted]}
+    assert run(["dead", "drop", "bob", wanted, "--yes", "-i", "bob"]) == 0

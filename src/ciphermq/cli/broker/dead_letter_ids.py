@@ -7,6 +7,7 @@ each dead letter to read them. A message that was sent again has a dead letter f
 from __future__ import annotations
 
 import shlex
+import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -35,8 +36,10 @@ async def for_each_copy(
     """Call `act` with the broker id of each dead letter that `wanted` names, and return the
     results. `wanted` is a broker id or a message's id.
 
-    Raises `NotFound` if there is no such dead letter.
+    Raises `NotFound` if there is no such dead letter, and `UsageError` if `wanted` names the dead
+    letters of several senders.
     """
+    await _check_no_decoy(client, dead, wanted)
     try:
         return [await act(wanted)]
     except NotFound as error:
@@ -52,9 +55,49 @@ async def for_each_copy(
     return results
 
 
-async def _find_copies(client: Client, dead: str, wanted: str, not_found: NotFound) -> list[str]:
-    import uuid
+async def _check_no_decoy(client: Client, dead: str, wanted: str) -> None:
+    """Raise `UsageError` if `wanted` is one sender's broker id and another sender's message id.
 
+    A sender chooses its broker ids. So a client that knows a message's id can publish a decoy under
+    that id, and the command would act on the decoy and leave the real dead letter.
+    """
+    from ciphermq.deployment import ADMINISTRATOR
+
+    # The administrator normally can't open dead letters, and so is spared the listing.
+    if client.name == ADMINISTRATOR:
+        return
+    try:
+        message_id = str(uuid.UUID(wanted.strip()))
+        rows, _ = await read_batches(client, dead, None, 0)
+    # A broker id must also work without a listing. Acting on it reports any real fault.
+    except (ValueError, AccessRefused, NotFound, Unavailable):
+        return
+    senders = {row["sender"] for row in rows if message_id in row.get("broker_ids", ())}
+    if not senders:
+        return
+    others = [row for row in rows if senders != {row["sender"]}]
+    await add_message_ids(client, dead, others)
+    if hidden := [copy for copy in _copies_of(message_id, others) if copy[0] != message_id]:
+        raise _ambiguous(message_id, hidden + [(message_id, name) for name in sorted(senders)])
+
+
+def _copies_of(message_id: str, rows: list[dict[str, Any]]) -> list[tuple[str, str]]:
+    """Return the broker id and the sender of each opened dead letter that has this id."""
+    return [
+        (broker_id, row["sender"])
+        for row in rows
+        if "ids" in row
+        for broker_id, own_id in zip(row["broker_ids"], row["ids"], strict=True)
+        if own_id == message_id
+    ]
+
+
+def _ambiguous(message_id: str, copies: list[tuple[str, str]]) -> UsageError:
+    named = ", ".join(f"{broker_id} from {sender}" for broker_id, sender in copies)
+    return UsageError(f"several senders have used {message_id}. Give a broker id: {named}")
+
+
+async def _find_copies(client: Client, dead: str, wanted: str, not_found: NotFound) -> list[str]:
     message_id = str(uuid.UUID(wanted.strip()))
     try:
         rows, _ = await read_batches(client, dead, None, 0)
@@ -62,17 +105,10 @@ async def _find_copies(client: Client, dead: str, wanted: str, not_found: NotFou
     except AccessRefused:
         raise not_found from None
     await _open_rows(client, dead, rows)
-    copies = [
-        (broker_id, row["sender"])
-        for row in rows
-        if "ids" in row
-        for broker_id, own_id in zip(row["broker_ids"], row["ids"], strict=True)
-        if own_id == message_id
-    ]
+    copies = _copies_of(message_id, rows)
     # A sender chooses its ids, so one sender could use the id of another's message.
     if len({sender for _, sender in copies}) > 1:
-        named = ", ".join(f"{broker_id} from {sender}" for broker_id, sender in copies)
-        raise UsageError(f"several senders have used {message_id}. Give a broker id: {named}")
+        raise _ambiguous(message_id, copies)
     unread = [row for row in rows if row["dead"] and not _may_open(client, row)]
     if not copies and unread:
         from ciphermq.protocol.ids import group_owner
