@@ -167,7 +167,8 @@ class ExpiryWatch:
     def _crl_expiry(self, crl: RevocationList) -> Expiry:
         end_ms = crl.next_update_ms
         notice_ms = dates.crl_notice_ms(crl.this_update_ms, end_ms)
-        command = "ca crl" if crl.grace_days is None else "ca renew"
+        # Exported records need no broker, and `ca renew` fails without one.
+        command = "ca crl" if self._exported or crl.grace_days is None else "ca renew"
         remedy = f"run `ciphermq {command}` where the CA is"
         if self._exported:
             remedy += ", and copy its crl.pem into the folder of `ciphermq keys export`"

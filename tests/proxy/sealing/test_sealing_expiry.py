@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import shlex
 import shutil
 import time
+from pathlib import Path
 from types import SimpleNamespace
 
 import httpx
@@ -13,6 +16,7 @@ import pytest
 from ciphermq import amqp
 from ciphermq._common import clock, disk
 from ciphermq.amqp.records import export_records
+from ciphermq.cli.main import run
 from ciphermq.client.identity import enrol, sealing_keys
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.dates import DAY_MS
@@ -24,6 +28,7 @@ from support.proxy import Proxy
 from support.sealed_amqp import Company
 from support.waiting import until
 
+REFERENCE = Path(__file__).resolve().parents[3] / "docs/reference/sealed-amqp.md"
 EXPORT = "ciphermq keys export"
 PUBLISH = PublishRule(
     name="orders", vhost="/", exchange="", routing_key="orders", receivers=("billing",)
@@ -121,6 +126,33 @@ def test_a_crl_is_warned_of_and_its_error_names_the_export(company, go_to_day, c
         company.sealer().seal(b"2 chairs")
     with pytest.raises(RevocationListStale, match=EXPORT):
         company.opener().open(sealed.body)
+
+
+@pytest.mark.extended
+def test_the_advised_command_renews_a_production_crl_without_a_broker(
+    tmp_path, go_to_day, caplog, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CIPHERMQ_HOME", str(tmp_path / "ciphermq"))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    Path("ca.passphrase").write_text("a long passphrase for the CA\n")
+    unlock = "--passphrase-file ca.passphrase"
+    for words in (
+        f"init --production --port {free_port()} {unlock}",
+        f"identity add billing --no-passphrase {unlock}",
+        "keys export keys --identity billing",
+    ):
+        assert run(words.split()) == 0
+    identity = str(tmp_path / "ciphermq/identities/billing")
+    proxy = SealingService(SealingSettings(identity=identity, keys="keys", consume=(CONSUME,)))
+    go_to_day(6)
+    assert "revocation_list" in refresh(proxy)
+    advised = re.search(r"`ciphermq (ca \w+)` where the CA is", caplog.text)[1]
+    issue, copy = re.search(r"\$ ciphermq (ca .*) && cp (.*)", REFERENCE.read_text()).groups()
+    assert issue == f"{advised} {unlock}"
+    assert run(shlex.split(issue)) == 0
+    shutil.copy(*shlex.split(copy))
+    assert "revocation_list" not in refresh(proxy)
 
 
 def test_a_folder_that_cant_be_written_is_warned_of(company, go_to_day, caplog, monkeypatch):
