@@ -206,7 +206,7 @@ def _of_django(database: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _with_libpq_names(settings: dict[str, str]) -> dict[str, str]:
-    # This is asyncpg's name for `sslmode`, and JDBC writes `ssl=true`.
+    # `ssl` is asyncpg's name for `sslmode`, and JDBC writes `ssl=true`.
     if mode := settings.pop("ssl", None):
         settings.setdefault("sslmode", "require" if mode == "true" else mode)
     if settings.get("requiressl") == "1":

@@ -238,7 +238,7 @@ class _DatabaseSession:
         They are unnamed, so the server keeps nothing and gets the text each time.
         """
         self._reads_directly = False
-        """Whether a query may run outside a transaction, without the settings that ours make."""
+        """Whether a query may run outside a transaction, without our transactions' settings."""
         self._checked = False
         self._lock = asyncio.Lock()
         self._loop = greenlets.new_event_loop()
@@ -339,7 +339,7 @@ class _DatabaseSession:
             if reading and not begun and self._reads_directly and statement.text in self._described:
                 try:
                     rows = await self._fetch(statement, seconds)
-                    # A former primary would go on answering queries forever, so leave it.
+                    # A former primary would answer queries forever, so disconnect if read-only.
                     if not is_read_only(self._connection):
                         return rows
                     self._disconnect()

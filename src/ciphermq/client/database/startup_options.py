@@ -21,7 +21,7 @@ def requested(options: str, server_settings: Mapping[str, str]) -> dict[str, str
     words = (re.sub(r"\\(.)", r"\1", word, flags=re.DOTALL) for word in escaped)
     found = {}
     for word in words:
-        # Other words are meant for a proxy, such as Neon's `endpoint=`.
+        # Words without these prefixes are meant for a proxy, such as Neon's `endpoint=`.
         if word.startswith(("-c", "--")):
             name, _, value = (word[2:] or next(words, "")).partition("=")
             found[name.lower().replace("-", "_")] = value

@@ -256,8 +256,8 @@ def find_durably(work: Work) -> Operation[list[Known]]:
     commits."""
     while True:
         known = yield from find(work)
+        # If there are duplicates but no row to lock, a prune has just deleted it, so look again.
         if not (seen := duplicates(work, known)) or (yield Sql(_LOCK_ONE, seen)):
-            # If there was no row to lock, a prune has just deleted it, and the loop looks again.
             return known
 
 
@@ -389,7 +389,7 @@ def withdraw(work: Work, kept: Sequence[Sighting], seq: int, claimed: int) -> Op
     keys = [(*_key(origin, queue_of(origin)), bits.bit_length() - 1) for origin, bits in work]
     columns = map(list, zip(*keys, strict=True))
     rows = yield Sql(_WITHDRAW, *columns, work[0][0].queue, seq, seq + claimed)
-    # Otherwise the commit would record a message as done that was never handled.
+    # An entry that stays would be committed, and record a message as done that was never handled.
     if len(rows) != len(work):
         raise TABLES.error("the inbox can't delete entries of its own transaction")
     if kept:

@@ -72,7 +72,7 @@ class Inbox(InboxBase):
 
     Args:
         where: A file for the Inbox alone, created if needed, or the application's own connection.
-            That keeps its settings, except that the Inbox's own commits are always synced.
+            A connection keeps its settings, except that the Inbox's own commits are always synced.
         store_payloads: Store opened messages until they are done, and ack them to the broker at
             once. They are readable in the database.
         timeout: How long to wait for another process that is writing to the file.
@@ -331,7 +331,8 @@ class Inbox(InboxBase):
                     fresh = self._kept.add(seq, origin, arrival.messages, fresh)
                 stored.append((arrival, origin, arrival.live & known, fresh, seq))
         if any(arrival.live & ~fresh for arrival, _, _, fresh, _ in stored):
-            # With only duplicates the commit wrote nothing, and so has not synced their entries.
+            # Duplicates are about to be acked. The commit may have written nothing, and so may not
+            # have synced their earlier entries.
             self._store.sync_log()
         batches = []
         for arrival, origin, done, fresh, seq in stored:

@@ -266,8 +266,7 @@ class InboxTables:
             with suppress(DuplicateConflict):
                 self.mark(replace(origin, routing_key="", receiver="", carrier=None), bits)
         known = self._find(origin)
-        # These messages are already done, so the caller's commit may write nothing, and sync
-        # nothing.
+        # If messages are already done, the caller's commit may write nothing, and so sync nothing.
         if bits & known.done:
             self._store.sync_log()
         done, seq = known.done | bits, known.seq

@@ -4,12 +4,13 @@ A sender can't see its receiver's queue, so a missing receipt alone proves nothi
 just be long. As in TCP, a message is resent only on evidence, and only after its back-off:
 
 * Receipts have come for batches that were sealed later. A queue keeps the order, so the message is
-  lost, and goes again. Workers finish out of order, so such a receipt counts only after a while.
-* No receipt has brought news for a while. Then only the destination's oldest row goes again, as a
-  probe. Its receipt is the evidence for all others. If the probe uses up its attempts, all messages
-  that have waited as long fail with it. With keys, the other rows also serve as probes, a few at a
-  time: the oldest may be a dead letter, and a lost message's key sends nothing that would show it.
-* The broker has another store. Then all that was sent is lost.
+  lost, and is resent. Workers finish out of order, so such a receipt counts only after a while.
+* No receipt has brought news for a while: the destination is silent. Then only its oldest row is
+  resent, as a probe, whose receipt is the evidence for all other rows. If the probe uses up its
+  attempts, all messages that have waited as long fail with it. With keys, the other rows also serve
+  as probes, a few at a time. That is because the oldest message may be a dead letter, and the key
+  of a lost message sends no later message whose receipt would reveal the loss.
+* The broker has lost its data, which shows as a new store id. Then every sent message is lost.
 
 A receipt that settles nothing and reaches no later batch doesn't count as news. Otherwise a broker
 could replay an old receipt to keep a sender waiting forever.
@@ -147,7 +148,7 @@ class _Heard:
     newest_ms: int = 0
     reached_ms: int = 0
     recent: deque[tuple[float, int]] = field(default_factory=deque)
-    """Greater values of `reached_ms` that don't count yet, each after the time when it will."""
+    """Greater values of `reached_ms` that don't count yet, as (when it will count, value)."""
 
 
 class ResendSchedule:

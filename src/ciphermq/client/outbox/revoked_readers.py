@@ -243,7 +243,9 @@ class RevokedReaders:
         """Return the key in a reader's record if the record is genuine and revoked, or else
         None."""
         if ids.group_owner(name) is not None:
-            return None  # a group's members are not revoked, and get the messages after its renewal
+            # Never leave a group out. Its members are not revoked, and get the messages once the
+            # group has been renewed.
+            return None
         if (record := await self._record(name)) is None:
             return None
         found = key_records.revoked_key(record, name, self._context.identity.verifier, now_ms())

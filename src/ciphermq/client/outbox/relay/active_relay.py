@@ -394,8 +394,9 @@ class ActiveRelay:
                     continue
                 if refusal is not None and is_obsolete:
                     self._failed.append(FailedBatch(rows.pop(0), refusal))
-                # The broker would accept an unsigned 1.x message in this client's name.
                 elif is_v1(data):
+                    # Someone has replaced the batch with a 1.x message. The broker would accept
+                    # that unsigned message in this client's name, so don't send it.
                     error = RowForged("a sealed batch was replaced in the database")
                     self._failed.append(FailedBatch(rows.pop(0), error))
                     self._fail(route, error, pause=False)
@@ -494,7 +495,7 @@ class ActiveRelay:
         if waiting.error is not None:
             raise waiting.error
         if 0 < waiting.expires_ms <= self._parts.client.confirmed_now_ms():
-            # Check this before fetching the receiver's key, which may not exist.
+            # Expire the rows before fetching the receiver's key, which may not exist.
             raise BatchExpired(_EXPIRED)
         if waiting.rows[0].receipts:
             await self.tracker.prepare()

@@ -441,7 +441,7 @@ class Relay:
         return await self._database.prepare_sleep(self._rows.keys.has_rows)
 
     def _notified(self) -> None:
-        # A sender of an older release doesn't notify, and may commit right after this notification.
+        # A sender of an older release doesn't notify for a commit that closely follows another.
         # So poll once more before sleeping.
         self._must_poll_once = True
         self._wake()

@@ -177,7 +177,7 @@ class ReceiptTracker:
     @property
     def may_have_missed_loss(self) -> bool:
         """Whether a batch that is sealed now may reach a store that `notice_loss` has not seen."""
-        # On a closed client, sending ends the relay.
+        # Don't hold sealing back on a closed client: the attempt to send is what ends the relay.
         if not self.started or self._context.connection.closed:
             return False
         return self._compared is None or self._compared is not self._context.connection.current

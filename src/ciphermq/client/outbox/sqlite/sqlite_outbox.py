@@ -16,13 +16,13 @@ it continues with the same bytes, which broker and receivers deduplicate by thei
     after it, before the deletion            the same
 
 The broker remembers ids for ten minutes. Bytes that are sent again later may be stored a second
-time; a receiver's Inbox drops them. Sealed messages can be sent at any later time, unless they had
-a time to live and it is over: then they are moved to `failed`.
+time; a receiver's Inbox drops them. Sealed messages can be sent at any later time, unless their
+time to live has expired. Expired messages are moved to `failed`.
 
 With an `identity`, `add` encrypts each row (`data_keys`) and gives its messages their ids. Such a
 row stays until its batch is confirmed or, with `receipts`, until its receiver has answered
-(`resending`). Without one, only the file's mode (0600) protects waiting messages. Sealing
-overwrites them in the file; in SQLite's log beside it they are overwritten when the relay is idle.
+(`resending`). Without an `identity`, only the file's mode (0600) protects waiting messages. Sealing
+overwrites their plaintext in the file. The copy in SQLite's log is wiped when the relay is idle.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Outbox(OutboxBase):
 
     Args:
         where: A file for the Outbox alone, created if needed, or the application's own connection.
-            That keeps its settings, which decide how durable a commit is.
+            A connection keeps its settings, which decide how durable a commit is.
         identity: The sender's `Identity`, its directory or its name, as for `connect`. Messages are
             then encrypted in the database, and `add` returns their ids. None: they are readable
             there until they are sealed.
