@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 
+import psycopg
 import pytest
 
 from ciphermq import Service
@@ -72,6 +73,36 @@ async def test_the_entry_joins_begin_whatever_a_handler_does(
         assert await billing.handle(2) == 2
     assert database.rows("SELECT count(*) FROM ciphermq_inbox_done") == [(14,)]
     assert caplog.text.count("a handler failed") == 1
+    assert "can't work now" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ["url", "url async"])
+async def test_an_entry_that_waits_long_for_a_lock_is_no_outage(
+    name, database, broker, shop, monkeypatch, caplog
+):
+    waiters = (
+        "SELECT pid FROM pg_locks WHERE NOT granted AND relation = 'ciphermq_inbox_done'::regclass"
+    )
+    billing = Billing(name, broker, shop, monkeypatch)
+    async with AsyncExitStack() as exits:
+        await billing.start(database, exits)
+        await billing.handle(2)
+        pool = billing.service._runner.database._pool
+        with psycopg.connect(database.url) as other:
+            other.execute("LOCK TABLE ciphermq_inbox_done IN SHARE MODE")
+            handling = asyncio.create_task(billing.handle(1))
+
+            def waiting():
+                pids = {pid for (pid,) in other.execute(waiters)}
+                return [each for each in pool._sessions.copy() if each.pid in pids]
+
+            await until_async(waiting)
+            (session,) = waiting()
+            session.borrowed_at -= 3600
+            assert not session.has_begun
+            await pool._close_silent()
+        assert await handling == 0  # a second attempt's entry would have gone separately
+    assert "silent connection" not in caplog.text
     assert "can't work now" not in caplog.text
 
 

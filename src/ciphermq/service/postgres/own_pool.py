@@ -39,7 +39,7 @@ SERVICE_SPARE_CONNECTIONS: Final = 10  # limit
 SERVICE_SILENT_CONNECTION: Final = 10.0  # limit
 """After a transaction has lasted this long, a service checks whether another server has become the
 primary, and then closes its connections to the former one. It also closes a connection whose
-``BEGIN`` has had no answer for three times as long."""
+``BEGIN`` has had no answer for three times as long, unless that connection waits for a lock."""
 
 _KEEPALIVE: Final = (
     "SET LOCAL tcp_keepalives_idle = 30; SET LOCAL tcp_keepalives_interval = 10;"
@@ -54,13 +54,15 @@ _RESET: Final = (
 )
 """``DISCARD ALL``, except that it keeps prepared statements and can follow ``COMMIT``."""
 
+_LOCK_WAITERS: Final = "SELECT pid FROM pg_catalog.pg_locks WHERE NOT granted"
+
 _log = get_logger("client")
 
 
 class _Session(PooledSession):
     """One connection of the pool."""
 
-    def __init__(self, info: SessionInfo, descriptor: int) -> None:
+    def __init__(self, info: SessionInfo, descriptor: int, pid: int) -> None:
         role = info.local.get("role", "").replace('"', '""')
         settings = _KEEPALIVE + f'; SET LOCAL ROLE "{role}"' * bool(role)
         reset = "; ".join([_RESET, *info.poolers_settings])
@@ -68,6 +70,8 @@ class _Session(PooledSession):
         # And that statement reads the Inbox, over which serialisable transactions would conflict.
         super().__init__(settings, reset, may_join=not (info.has_pooler or info.is_serialisable))
         self.server = info.server
+        self.pid = pid
+        """The id of the server's process for this connection."""
         self.borrowed_at: float | None = None
         self.returned_at = 0.0
         self.socket = sockets.duplicate(descriptor)
@@ -80,6 +84,14 @@ class _Session(PooledSession):
     def give_back(self) -> None:
         self.borrowed_at = None
         self.returned_at = clock.source.monotonic()
+
+    def borrowed_for(self, now: float) -> float:
+        """Return the seconds for which the present borrower has had the connection, or 0."""
+        return now - (self.borrowed_at or now)
+
+    def is_unanswered(self, now: float) -> bool:
+        """Return whether the borrower's ``BEGIN`` has had no answer for too long."""
+        return not self.has_begun and self.borrowed_for(now) > 3 * SERVICE_SILENT_CONNECTION
 
     def is_quiet(self) -> bool:
         """Whether it is still open. A server that has ended it has sent its reason."""
@@ -213,7 +225,7 @@ class OwnPool:
 
     def _connect(self) -> Any:
         connection, info = self.login.shortage.connect(partial(self.login.psycopg, TABLES))
-        session = _Session(info, connection.fileno())
+        session = _Session(info, connection.fileno(), connection.info.backend_pid)
         failures.unwrapped(connection).ciphermq_session = session
         self._sessions.add(session)
         return connection
@@ -227,7 +239,8 @@ class OwnPool:
             partial(self.login.asyncpg, TABLES, prepares=True, connection_class=_AsyncpgConnection)
         )
         descriptor = private_attributes.asyncpg_socket(connection).fileno()
-        session = connection.ciphermq_session = _Session(info, descriptor)
+        session = _Session(info, descriptor, connection.get_server_pid())
+        connection.ciphermq_session = session
         self._sessions.add(session)
         connection.add_termination_listener(lambda _: self._forget(session))
         connection.add_termination_listener(lambda _: self._idle_async.discard(connection))
@@ -277,25 +290,41 @@ class OwnPool:
             await asyncio.sleep(SERVICE_SILENT_CONNECTION / 2)
             self._close_idle(shortage.SERVICE_IDLE_CONNECTION)
             self.login.shortage.release_for_queued_login()
-            now = clock.source.monotonic()
-            ages = {each: now - (each.borrowed_at or now) for each in self._sessions.copy()}
-            if max(ages.values(), default=0) < SERVICE_SILENT_CONNECTION:
-                continue
-            primary = await self._primary()
-            for session, age in ages.items():
-                is_silent = not session.has_begun and age > 3 * SERVICE_SILENT_CONNECTION
-                if age and (is_silent or primary not in (None, session.server)):
-                    _log.warning("the service closes a silent connection", place=str(self.login))
-                    session.interrupt()
-                    self._interrupt_idle()
+            await self._close_silent()
 
-    async def _primary(self) -> str | None:
+    async def _close_silent(self) -> None:
+        """Close the borrowed connections that lead to a former primary, or that don't answer."""
+        now = clock.source.monotonic()
+        sessions = self._sessions.copy()
+        if all(each.borrowed_for(now) < SERVICE_SILENT_CONNECTION for each in sessions):
+            return
+        # The Inbox's entry may be sent with ``BEGIN``. That entry waits while another replica
+        # handles a copy of its message, and such a wait is no outage.
+        may_wait = any(each.may_join and each.is_unanswered(now) for each in sessions)
+        primary, lock_waiters = await self._ask_primary(about_locks=may_wait)
+        for session in sessions:
+            is_silent = session.is_unanswered(now) and session.pid not in lock_waiters
+            has_former_primary = primary not in (None, session.server)
+            if session.borrowed_at is not None and (is_silent or has_former_primary):
+                _log.warning("the service closes a silent connection", place=str(self.login))
+                session.interrupt()
+                self._interrupt_idle()
+
+    async def _ask_primary(self, *, about_locks: bool) -> tuple[str | None, set[int]]:
+        """Return the present primary, or None if no login succeeds. With `about_locks`, also return
+        the ids of the primary's processes that wait for a lock."""
         try:
             connection, info = await self.login.asyncpg(TABLES, prepares=False)
         except CipherMQError:
-            return None
-        connection.terminate()
-        return info.server
+            return None, set()
+        rows = []
+        try:
+            if about_locks:
+                with suppress(Exception):  # without an answer, the connection counts as silent
+                    rows = await connection.fetch(_LOCK_WAITERS, timeout=SERVICE_SILENT_CONNECTION)
+        finally:
+            connection.terminate()
+        return info.server, {row[0] for row in rows}
 
     def _interrupt_idle(self) -> None:
         for session in self._sessions.copy():
