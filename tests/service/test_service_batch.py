@@ -160,7 +160,7 @@ async def test_each_key_keeps_its_order_through_failures_and_early_ends(rig):
 
 
 @on(*MAIN, "django", "session psycopg", "engine asyncpg async")
-async def test_a_group_that_has_run_for_long_commits_what_it_has(rig, monkeypatch):
+async def test_a_transaction_that_has_run_for_long_commits_what_it_has(rig, monkeypatch):
     monkeypatch.setattr(shared_transactions, "SHARED_TRANSACTION_TIME", 0.005)
     visible = []
 
@@ -325,7 +325,7 @@ async def test_a_timeout_that_the_sharing_causes_happens_once(rig, caplog):
 
 
 @on("url async")
-async def test_a_group_whose_first_call_times_out_leads_to_no_larger_one(rig, monkeypatch):
+async def test_a_transaction_whose_first_call_times_out_leads_to_no_larger_one(rig, monkeypatch):
     monkeypatch.setattr(
         shared_transactions, "_UNMEASURED_CALL", shared_transactions.SHARED_TRANSACTION_TIME / 2
     )
@@ -372,7 +372,7 @@ async def test_a_deferred_trigger_sees_the_settings_of_its_own_call(rig):
         db.execute("SELECT set_config('app.a', %s, true)", [str(n)])
 
     assert await rig.run(4, act, batch=2) == []
-    assert rig.calls == [0, 0, 1, 2, 3]  # no second group is tried
+    assert rig.calls == [0, 0, 1, 2, 3]  # no second shared transaction is tried
     assert rig.rows("SELECT seen FROM effects ORDER BY n") == list("0123")
 
 
@@ -386,7 +386,7 @@ async def test_a_call_cannot_roll_back_to_an_earlier_calls_savepoint(rig):
 
 
 @on("url")
-async def test_a_deadlock_between_groups_uses_no_attempt(rig):
+async def test_a_deadlock_between_shared_transactions_uses_no_attempt(rig):
     both = threading.Barrier(2)
 
     async def act(n, db, message):
@@ -420,7 +420,7 @@ async def test_each_calls_hooks_follow_the_commit_once(rig):
 
 
 @on("url", "url async")
-async def test_a_duplicate_in_a_group_gets_no_call(rig):
+async def test_a_duplicate_in_a_shared_transaction_gets_no_call(rig):
     async def act(n, db, message):
         if n == 0:  # another replica completes message 4 while it waits here
             (waiting,) = [

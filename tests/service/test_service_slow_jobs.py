@@ -90,19 +90,19 @@ def test_added_workers_get_prefetched_jobs(
     assert sum(len(each.started) for each in workers) == count
 
 
-def test_groups_grow_for_fast_jobs_and_begin_small_in_the_next_backlog(
+def test_shared_transactions_grow_for_fast_jobs_and_begin_small_in_the_next_backlog(
     queue, database, broker, shop
 ):
     first = Worker(broker, database, batch=16)
     largest = "SELECT count(*) FROM invoices GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1"
 
-    def has_filled_a_group():
+    def has_filled_a_transaction():
         first.permits.release(100)
         place(shop, *range(100))
         broker.wait_until_idle()
         return database.rows(largest) == [(16,)]
 
-    until(has_filled_a_group)
+    until(has_filled_a_transaction)
     expiry = time.monotonic() + shared_transactions._SIZE_LIFETIME
     until(lambda: time.monotonic() > expiry)
     place(shop, *range(10))
