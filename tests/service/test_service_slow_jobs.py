@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import math
 import re
 import sys
 import threading
 import time
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 from ciphermq import Service
 from ciphermq.client.receiving.calls import rebalancing, shared_transactions
+from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
 from support.services import Order, bill, place
 from support.waiting import until
@@ -112,6 +115,16 @@ def test_shared_transactions_grow_for_fast_jobs_and_begin_small_in_the_next_back
     for worker in (first, added):
         worker.permits.release(10)
     broker.wait_until_idle()
+
+
+@pytest.mark.parametrize(("has_run", "size"), [(True, 2), (False, 1)])
+def test_only_a_call_that_has_run_shows_that_jobs_are_fast(has_run, size):
+    planner = shared_transactions.SharedTransactionPlanner(batch=16, timeout=None)
+    call = HandlerCall(SimpleNamespace(headers={}), "key", contextvars.copy_context())
+    if not has_run:
+        call.restart_timeout(after=math.inf)  # as while the call waits for a slot
+    planner.single_call_returned(call)
+    assert planner.size_at(call.ended) == size
 
 
 def test_a_lone_worker_releases_nothing(queue, database, broker, shop, monkeypatch):

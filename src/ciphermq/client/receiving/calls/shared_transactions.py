@@ -121,7 +121,9 @@ class SharedTransactionPlanner:
 
     def single_call_returned(self, call: HandlerCall) -> None:
         """Let calls share a transaction if this call was fast."""
-        took = call.ended - min(call.timeout_start, call.ended)
+        if call.timeout_start > call.ended:
+            return  # rebalancing has recalled the call while it waited, so no handler has run
+        took = call.ended - call.timeout_start
         # A single call's time includes its commit, so a somewhat slow call deserves another trial.
         may_retry = took < _SLOW_CALL and call.ended > self._retry_at
         if self._size < 2 and (took < SHARED_TRANSACTION_TIME or may_retry):
