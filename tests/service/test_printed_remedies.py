@@ -184,6 +184,16 @@ def test_an_administrator_is_told_which_identity_finds_an_outboxs_id(ledgers, ca
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("where", ["sqlite"], indirect=True)
+def test_a_command_that_names_only_the_subscriber_points_to_its_topic(ledgers, capsys):
+    first = ledgers.reject_both_accounts()
+    for command, *options in (["show"], ["redrive"], ["drop", "--yes"]):
+        assert run(["dead", command, "billing", first, *options, "--identity", "billing"]) != 0
+        assert QUEUE in capsys.readouterr().err, command
+    assert ledgers.dead_letters() == 2
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("where", ["postgres"], indirect=True)
 def test_a_printed_command_has_no_password(ledgers, monkeypatch):
     first = ledgers.reject_both_accounts()

@@ -186,7 +186,12 @@ def drop(
 
     async def delete(client: Client) -> int:
         drop_one = partial(client.drop_dead_letter, dead)
-        return len(await for_each_copy(client, dead, message_id, drop_one))
+        try:
+            return len(await for_each_copy(client, dead, message_id, drop_one))
+        except NotFound:
+            # Without the note, an operator would conclude that the dead letter is gone.
+            print_note(await note_on_topics(client, dead))
+            raise
 
     removed = administer(access, delete)
     said = f"{counted(removed, 'message')} removed from {dead!r}"
