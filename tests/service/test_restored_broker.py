@@ -63,6 +63,53 @@ def test_lost_messages_are_resent_without_waiting_for_their_receipts(lose_messag
         assert last_loss(server / "data") == loss, "a start keeps the id of the loss"
 
 
+@pytest.mark.extended
+def test_the_runbooks_purge_keeps_a_cancelled_message_out_and_loses_no_other(tmp_path, monkeypatch):
+    with ExitStack() as stack:
+        site = TemporaryDeployment(tmp_path / "site", ["shop", "billing"], port=free_port())
+        stack.enter_context(site)
+        server, backup = site.deployment.server, tmp_path / "backup"
+        monkeypatch.setenv("CIPHERMQ_HOME", str(server.parent))
+
+        def start(service):
+            identity = site.deployment.identity(service.name)
+            thread = ServiceThread(service, tmp_path / f"{service.name}.db", identity, site.url)
+            stack.callback(thread.close)
+            until(lambda: thread.why_not_ready() is None)
+            return thread
+
+        broker = site.broker()
+        site.register("billing")
+        shop = Service("shop", database="unused.db", receipts=Receipts(resend_after=1))
+        start(shop)
+        (cancelled,) = place(shop, 1)
+        until(lambda: shop.state(cancelled).status == "sent" and not unconfirmed_batches(shop))
+        assert run(["backup", str(server), str(backup)]) == 0
+
+        rejecting = billing_service()
+
+        @rejecting.handler(senders="shop")
+        def reject(order: dict, db, message):
+            message.reject()
+
+        rejecting_thread = start(rejecting)
+        until(lambda: shop.state(cancelled).status == "rejected")
+        rejecting_thread.close()
+        assert run(["outbox", "cancel", str(tmp_path / "shop.db"), cancelled]) == 0
+        place(shop, 2)
+
+        broker.stop()
+        restore(server, backup)
+        site.broker()
+        assert run(["purge", "billing", "--yes", "--url", site.url]) == 0
+
+        billing = billing_service()
+        billing.handler(senders="shop")(bill)
+        start(billing)
+        until(lambda: 2 in invoices(billing))
+        assert invoices(billing) == [2]
+
+
 def unconfirmed_batches(service):
     with service.transaction() as db:
         return db.execute("SELECT 1 FROM ciphermq_outbox_sealed").fetchall()
