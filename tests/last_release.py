@@ -28,6 +28,12 @@ REWRITTEN = {
 }
 """Today's names of internal modules that have changed too much for git to see them as renamed."""
 
+RENAMED_CONSTANTS = {
+    "GROUP_COMMIT_TIME": "SHARED_TRANSACTION_TIME",
+    "GROUP_COMMIT_PAUSE": "SHARED_TRANSACTION_PAUSE",
+}
+"""Today's names of internal constants that the release's tests patch."""
+
 
 def git(*words: str) -> bytes:
     ended = subprocess.run(["git", *words], cwd=TODAY.parent, stdout=subprocess.PIPE, check=False)
@@ -38,21 +44,29 @@ def git(*words: str) -> bytes:
 
 def moved_modules(commit: str) -> dict[str, str]:
     """Today's names of the internal modules that were renamed since `commit`."""
-    listing = git("diff", "--find-renames", "--diff-filter=R", "--name-status", commit, "--", "src")
-    pairs = re.findall(r"\tsrc\.(\S+)\.py\tsrc\.(\S+)\.py", listing.decode().replace("/", "."))
-    return {old: new for old, new in pairs if release_differences.is_internal(old)} | REWRITTEN
+    listing = git("diff", "--find-renames", "--name-status", commit, "--", "src").decode()
+    pairs = re.findall(r"\tsrc/(\S+)\.py\tsrc/(\S+)\.py", listing)
+    # Git reports a file as deleted if it was both moved into a subfolder and much rewritten.
+    for old in map(Path, re.findall(r"^D\tsrc/(\S+)\.py$", listing, flags=re.M)):
+        for new in (TODAY / old.parent).glob(f"*/{old.name}.py"):
+            pairs.append((str(old), str(new.relative_to(TODAY).with_suffix(""))))
+    modules = {old.replace("/", "."): new.replace("/", ".") for old, new in pairs}
+    internal = filter(release_differences.is_internal, modules)
+    return {old: modules[old] for old in internal} | REWRITTEN
 
 
 def with_todays_modules(code: str, moved: dict[str, str]) -> str:
     """Follow moved modules: many tests of public behaviour import one only to shorten a timeout."""
 
     def import_each(statement: re.Match[str]) -> str:
-        paths = {name: f"{statement[1]}.{name}" for name in statement[2].split(", ")}
+        imported = re.findall(r"(\w+)(?: as (\w+))?", statement[2])
+        paths = {alias or name: f"{statement[1]}.{name}" for name, alias in imported}
         if moved.keys().isdisjoint(paths.values()):
             return statement[0]
         return "; ".join(f"import {path} as {name}" for name, path in paths.items())
 
-    code = re.sub(r"from (ciphermq[\w.]*) import (\w+(?:, \w+)*)$", import_each, code, flags=re.M)
+    statements = r"from (ciphermq[\w.]*) import (\([\w,\s]*\)|[\w, ]+$)"
+    code = re.sub(statements, import_each, code, flags=re.M)
     if not moved:
         return code
     return re.sub(rf"\b({'|'.join(map(re.escape, moved))})\b", lambda old: moved[old[0]], code)
@@ -64,7 +78,7 @@ def assemble(commit: str, tree: Path) -> None:
     subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
     shutil.copytree(TODAY, tree / "src")
     shutil.copy(release_differences.__file__, tree)
-    moved = moved_modules(commit)
+    moved = moved_modules(commit) | RENAMED_CONSTANTS
     for file in tree.glob("tests/**/*.py"):
         file.write_text(with_todays_modules(file.read_text(), moved))
 

@@ -73,6 +73,14 @@ def test_imports_and_patches_follow_a_moved_module() -> None:
     ]
 
 
+def test_an_alias_and_an_import_in_brackets_follow_a_moved_module() -> None:
+    code = "from ciphermq.a import b as x\nfrom ciphermq.a import (\n    b,\n    c,\n)"
+    assert with_todays_modules(code, {"ciphermq.a.b": "ciphermq.a.new.b"}).splitlines() == [
+        "import ciphermq.a.new.b as x",
+        "import ciphermq.a.new.b as b; import ciphermq.a.c as c",
+    ]
+
+
 def test_each_rewritten_module_has_its_new_name() -> None:
     for old, new in REWRITTEN.items():
         assert find_spec(old) is None
