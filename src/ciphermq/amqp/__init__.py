@@ -8,7 +8,7 @@
     sealed = sealer.seal(b"2 chairs", {"type": "order"}, exchange="orders", routing_key="eu.1")
     channel.basic_publish("orders", "eu.1", sealed.body, pika.BasicProperties(**sealed.properties))
 
-Programs in other languages get the same encryption by running `ciphermq-proxy` beside them.
+Other programs, in any language, get the same encryption by running `ciphermq-proxy` beside them.
 """
 
 from __future__ import annotations

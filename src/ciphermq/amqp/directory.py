@@ -152,7 +152,7 @@ class Directory:
             try:
                 self.identity.install_crl(der)
             except RevocationListStale:
-                continue  # the CRL is older than ours, or belongs to another CA
+                continue  # the CRL is older than ours, is another CA's, or is unusable
             except Exception:
                 # A newer CRL exists but can't be stored. Invalidate the data keys, because none may
                 # be used until the CRL is installed.

@@ -258,7 +258,8 @@ def _check_same_ca(identity: Identity, path: Path) -> None:
         signed = keyrecord.parse(_decoded(path.read_bytes(), str(path)))
         identity.verifier.check_signer(signed.chain, now, now)
     except UntrustedSender as error:
-        # The subclasses mean that our own CA's certificate has expired or is revoked.
+        # A subclass means that the record's certificate is from our own CA, but has expired, is
+        # revoked or may not sign. Such a record may be replaced.
         if type(error) is UntrustedSender:
             raise UsageError(
                 f"{path} belongs to a client called {identity.name!r} that another CA has "

@@ -19,7 +19,7 @@ LEAST: Final = (1).to_bytes(TAG, ORDER)
 
 
 class Layout(ABC):
-    """Decides which slot holds a record. A `digest` is the key's hash, which has 16 bytes."""
+    """Decides which slot holds a record. A `digest` is the key's hash: 16 pseudorandom bytes."""
 
     def __init__(self, file: MappedFile) -> None:
         shape = file.shape

@@ -59,7 +59,7 @@ _RESIDUE: Final = 0x2144DF1C
 CHANGES: Final = 0
 RECORDS: Final = 1
 REPLACED: Final = 2
-"""The counter that is 1 if another table has replaced this one at its path."""
+"""The counter that `publish` sets to 1 in a replaced table, unless its file has a second name."""
 _CHECKPOINT: Final = 3
 _CONTENTS: Final = 4
 

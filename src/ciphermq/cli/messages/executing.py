@@ -119,6 +119,8 @@ async def _read(pipe: asyncio.StreamReader) -> bytes:
 def environment(message: Message, base: Mapping[str, str]) -> dict[str, str]:
     """Return the command's environment: `base`, and the message's properties as ``CIPHERMQ_…``.
 
+    Secrets and another message's headers are left out of `base`: see `_WITHHELD`.
+
     The shell parses only the command's own text. Whatever the sender wrote is passed in variables.
     Headers get a prefix of their own, so that a header can't set any other variable.
     """

@@ -91,7 +91,7 @@ def _warn(text: str) -> None:
 
 
 class SendRun:
-    """One run of ``ciphermq send``. Its counters are correct even if the run ends with an error."""
+    """One run of ``ciphermq send``. Its counters are correct even after an error or Ctrl-C."""
 
     def __init__(self, plan: SendPlan, source: Input, advance: Advance | None) -> None:
         self.confirmed = 0

@@ -180,7 +180,9 @@ class Loop:
             self._running.thread.join()
 
     def stop_after(self, work: Coroutine[Any, Any, object]) -> None:
-        """Start `work`, and `stop` when it ends. This is for callers in the loop's own thread."""
+        """Start `work`, and `stop` when it ends. This is for callers in the loop's own thread,
+        which can't wait for the loop.
+        """
         self.loop.create_task(work).add_done_callback(lambda _: self.stop())
 
     def when_dropped(self, close: Callable[[], Coroutine[Any, Any, object]]) -> None:

@@ -1,5 +1,6 @@
-"""Creates the tables of 2.0.0b3. Each later change to them needs another migration like this
-one.
+"""The migration of 2.0.0b3. Like the later ones, it brings the tables up to the installed release.
+
+Django runs a migration only once, so each change to the tables needs another one like this.
 """
 
 from django.db.migrations import Migration as BaseMigration

@@ -1,4 +1,4 @@
-"""Upgrades the tables to those of 2.0.0b4, which adds the table of `Service`."""
+"""The migration of 2.0.0b4, the release that added the table of `Service`."""
 
 from django.db.migrations import Migration as BaseMigration
 

@@ -1,4 +1,4 @@
-"""Upgrades the tables to those of 2.0.0b5, which adds the table of rejected messages."""
+"""The migration of 2.0.0b5, the release that added the table of rejected messages."""
 
 from django.db.migrations import Migration as BaseMigration
 

@@ -106,7 +106,8 @@ async def _copy_users(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
 
 async def _delete(vhost: str, target: MoveEnd, extra: Definitions) -> None:
     """Delete the `extra` definitions, which only the target has. A queue is deleted only if it is
-    empty and unused.
+    empty and has no consumers. A stream need not be empty, because it keeps the messages that were
+    read.
     """
     api = target.api
     for binding in extra.bindings.values():

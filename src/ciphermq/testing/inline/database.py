@@ -49,7 +49,9 @@ _pinned: ContextVar[_Pinned | None] = ContextVar("ciphermq_inline_database", def
 
 
 class InlineDatabase:
-    """`choose` returns the database for which `where` stands at present."""
+    """A service's database under `InlineBroker`. `choose` returns the real database for which
+    `where` stands at present.
+    """
 
     def __init__(
         self, where: Any, choose: Callable[[], ServiceDatabase], connection: Any = None

@@ -6,8 +6,8 @@ reach their usage limit, the client opens a new session beside it. The new sessi
 that it replaces, and takes over between two messages. The server moves its answers over too, and
 closes the old session.
 
-The server limits the sessions of each client. So whenever the client drops a session that the
-server may still have, it tells the server.
+The server limits the sessions of each client. So when the client drops an established session that
+the server may still have, it tells the server. The bare protocol has no way to do that.
 """
 
 from __future__ import annotations

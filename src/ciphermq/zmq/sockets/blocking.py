@@ -148,8 +148,9 @@ class BlockingSocket(BackgroundSocket):
         raised yet, because the last messages may be lost.
 
         Nothing is raised if the block has raised its own exception. To avoid the error, call
-        `close` first. A slow or unavailable server causes no error, and neither does one that took
-        all messages and then ended the session gracefully.
+        `close` first. If the close times out, that causes only a warning. But a session fails if
+        its server is silent for three keep-alive intervals. A server that took all messages and
+        then ended the session gracefully causes no error.
         """
         self.close()
         if error is None:

@@ -383,8 +383,8 @@ class ActiveRelay:
             while rows and self._capacity(route) > 0 and not self.closing:
                 first = rows[0]
                 data = await self._in_thread(self._rows.load, first.seq)
-                # The route's queue is missing, and may never be declared. A batch whose messages
-                # were all cancelled must not wait for that queue forever.
+                # If the route's queue is missing, it may never be declared. A batch whose messages
+                # have all ended, for example by `cancel`, must not wait for that queue forever.
                 refusal = self.paused.errors.get(route)
                 is_obsolete = isinstance(refusal, Unroutable) and await self._in_thread(
                     self._rows.is_obsolete, first
