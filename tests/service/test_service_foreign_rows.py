@@ -56,7 +56,8 @@ def test_rows_of_another_deployment_hold_up_only_their_own_key(where, caplog):
         place(service, 3, to="ledger", key="shared")
         with pytest.raises(UsageError, match="cancel-foreign"):
             broker.wait_until_idle()
-        assert "ciphermq outbox cancel-foreign" in caplog.text
+        named = where if Path(where).is_absolute() else '"$DATABASE_URL"'
+        assert f"ciphermq outbox cancel-foreign {named} --identity" in caplog.text
 
         url = f"sqlite:///{where}" if Path(where).is_absolute() else where
         command = [sys.executable, "-m", "ciphermq", "outbox", "cancel-foreign", url]

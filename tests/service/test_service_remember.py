@@ -235,7 +235,9 @@ async def test_a_replica_that_starts_after_an_outage_forgets_nothing_of_the_back
 
 @on("sqlite")
 async def test_the_logged_command_cancels_only_the_copy_that_is_too_old(rig, caplog, monkeypatch):
-    monkeypatch.setenv("DATABASE_URL", str(rig.shop_file))
+    with_space = rig.shop_file.with_name("the shop.db")
+    with_space.symlink_to(rig.shop_file)
+    monkeypatch.setenv("DATABASE_URL", str(with_space))
     rig.broker.identity("mail")
     async with await rig.billing(remember=DAY):
         await rig.fill()

@@ -41,9 +41,8 @@ duplicate.
 
 _TOO_OLD_REMEDY: Final = (
     "the message may have been handled, so it gets no receipt, and its sender keeps sending it. "
-    "Check its effect, and then run at the sender: ciphermq outbox cancel $DATABASE_URL {}"
+    'Check its effect, and then run at the sender: ciphermq outbox cancel "$DATABASE_URL" {}'
 )
-"""The variable has no quotes, since a log in JSON would escape them."""
 
 _NAMED_IN_REMEDY: Final = 40
 """The log cuts a longer text. The sender sends the batch's other messages again."""

@@ -275,7 +275,7 @@ class RowReader:
         place = self._database.place
         if os.path.isfile(place):  # noqa: PTH113 - this never raises
             return shlex.quote(str(Path(place).absolute()))
-        return "$DATABASE_URL"
+        return '"$DATABASE_URL"'
 
     def _plaintext(self, row: StoredRow, *, has_keys: bool = True) -> bytes:
         if row.key_id is not None:
