@@ -233,17 +233,54 @@ def test_status_shows_what_each_receivers_key_waits_for(steps):
     check("failed")
 
 
-@pytest.mark.parametrize("carols", ["waiting", "rejected", "failed"])
-def test_status_names_every_other_receiver_that_the_printed_retry_reaches(steps, carols):
+def stuck_for(steps):
+    """Return the receivers whose copies have failed or were rejected."""
+    entries = [*steps.outbox.failed(), *steps.store.read(rejected_messages.listed(now_ms()))]
+    return sorted(name for entry in entries for name in entry.receivers)
+
+
+def reject_or_fail_both_copies(steps, bobs, carols):
     first, _ = (steps.add(b"x", ["bob", "carol"], **HOLD) for _ in range(2))
-    steps.receipt(first, done=False)
-    if carols == "rejected":
-        steps.receipt(first, done=False, of="carol")
-    elif carols == "failed":
-        steps.fail(first)
-    status = steps.command("status")
-    named = re.findall(r"also resends it to (\w+)\): ciphermq outbox retry", status)
-    assert sorted(named) == ([] if carols == "waiting" else ["bob", "carol"])
+    for name, state in (("bob", bobs), ("carol", carols)):
+        if state == "rejected":
+            steps.receipt(first, done=False, of=name)
+    steps.released()
+    steps.database.write(outcomes.fail_where("again_ms = 0", NoReceipt("late"), now_ms()))
+    assert stuck_for(steps) == ["bob", "carol"]
+    return first
+
+
+@pytest.mark.parametrize("carols", ["rejected", "failed"])
+@pytest.mark.parametrize("bobs", ["rejected", "failed"])
+def test_the_printed_retry_resends_only_its_own_receivers_copy(steps, monkeypatch, bobs, carols):
+    monkeypatch.setenv("DATABASE_URL", str(steps.stored.where))
+    first = reject_or_fail_both_copies(steps, bobs, carols)
+    (retry,) = (it for it in printed(steps.command("status"), "outbox retry") if it.endswith("bob"))
+    assert paste(retry) == 0
+    assert (stuck_for(steps), steps.outbox.state(first).owing) == (["carol"], ("bob",))
+    assert paste(retry) != 0
+    assert stuck_for(steps) == ["carol"]
+
+
+@pytest.mark.parametrize(("state", "option"), [("rejected", "--rejected"), ("failed", "--all")])
+def test_retry_takes_all_copies_of_one_receiver(steps, state, option):
+    reject_or_fail_both_copies(steps, state, state)
+    assert run(["outbox", "retry", str(steps.stored.where), option, "--to", "bobby"]) == 2
+    assert steps.command("retry", option, "--to", "bob").startswith("1 message")
+    assert stuck_for(steps) == ["carol"]
+
+
+def test_retry_without_a_receiver_resends_every_copy(steps):
+    steps.command("retry", reject_or_fail_both_copies(steps, "rejected", "failed"))
+    assert stuck_for(steps) == []
+
+
+def test_retry_for_one_receiver_leaves_a_shared_copy(steps, capsys):
+    steps.fail(shared := steps.add(b"x", ["bob", "carol"], queue="work"))
+    for which in (shared, "--all"):
+        assert run(["outbox", "retry", str(steps.stored.where), which, "--to", "bob"]) != 0
+        assert "bob shares" in capsys.readouterr().err
+    assert stuck_for(steps) == ["bob", "carol"]
 
 
 def test_status_prints_no_retry_for_a_rejected_message_whose_payload_is_gone(steps):

@@ -6,7 +6,9 @@ The shop books on two accounts, for two subscribers. Both reject the first booki
 from __future__ import annotations
 
 import json
+import re
 import shlex
+from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
@@ -25,8 +27,10 @@ from ciphermq.protocol import ids
 from support.printed_commands import paste, printed
 from support.waiting import until
 
+ROOT = Path(__file__).resolve().parents[2]
 SUBSCRIBERS = ("billing", "mail")
 QUEUE = "billing/topic:bookings"
+MAIL_QUEUE = "mail/topic:bookings"
 
 
 class Ledgers:
@@ -141,17 +145,18 @@ def test_a_cancelled_message_stays_out_of_the_next_redrive_with_all_its_copies(l
 @pytest.mark.extended
 def test_the_printed_retry_replaces_a_lost_dead_letter(ledgers):
     first = ledgers.reject_both_accounts()
+    until(lambda: ledgers.dead_letters() == ledgers.dead_letters(MAIL_QUEUE) == 2)
     ledgers.command("dead", "drop", QUEUE, first, "--yes", "--identity", "billing")
     ledgers.paste(ledgers.hint(first, "outbox retry"))
     until(lambda: ledgers.dead_letters() == 2)
     ledgers.until_rejected(keys=4)
+    assert ledgers.dead_letters(MAIL_QUEUE) == 2
     ledgers.paste(ledgers.hint(first, "dead redrive"))
     ledgers.check_that_only_billing_has_gone_on("a1", "a2")
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize(("remedy", "booked"), [("retry", ["a1", "a2"]), ("cancel", ["a2"])])
-def test_the_printed_commands_free_a_key_behind_a_failed_message(ledgers, remedy, booked):
+def fail_billings_first_booking(ledgers):
+    """Lose billing's copy of a1 at the broker and let it fail. Return the message's id."""
     ledgers.is_broken = False
     ledgers.command("queues", "pause", QUEUE)
     first, _ = ledgers.book("a1", "a2")
@@ -165,10 +170,60 @@ def test_the_printed_commands_free_a_key_behind_a_failed_message(ledgers, remedy
     with _open(ledgers.where) as outbox:
         oldest = "seq = (SELECT min(seq) FROM ciphermq_outbox_waiting)"
         store_of(outbox).write(outcomes.fail_where(oldest, NoReceipt("late"), now_ms()))
+    return first
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("remedy", "booked"), [("retry", ["a1", "a2"]), ("cancel", ["a2"])])
+def test_the_printed_commands_free_a_key_behind_a_failed_message(ledgers, remedy, booked):
+    first = fail_billings_first_booking(ledgers)
     assert first in ledgers.paste(ledgers.hint(first, "outbox failed"))
     ledgers.paste(ledgers.hint(first, f"outbox {remedy}"))
     until(lambda: ledgers.of("billing") == booked)
     assert ledgers.of("mail") == ["a1", "a2"]
+
+
+def commands_in(text):
+    return re.findall(r"`(ciphermq [^`]+)`", text)
+
+
+def commands_of_alert(name):
+    rules = (ROOT / "deploy/prometheus-alerts.yaml").read_text()
+    return commands_in(rules.partition(f"- alert: {name}\n")[2].partition("- alert:")[0])
+
+
+@pytest.mark.extended
+def test_the_alerts_commands_free_a_key_behind_a_failed_message(ledgers):
+    first = fail_billings_first_booking(ledgers)
+    (status,) = commands_of_alert("CipherMQOutboxStuck")
+    assert f"behind {first} (failed) for billing" in ledgers.paste(status)
+    failed, retry, forget = commands_of_alert("CipherMQOutboxHasFailedMessages")
+    ledgers.paste(forget)  # pasted too early, it must keep a message that can be retried
+    assert first in ledgers.paste(failed)
+    ledgers.paste(retry)
+    until(lambda: ledgers.of("billing") == ["a1", "a2"])
+    assert first not in ledgers.paste(failed)
+    assert ledgers.of("mail") == ["a1", "a2"]
+
+
+@pytest.mark.extended
+def test_the_runbooks_commands_recover_rejected_messages_whose_dead_letters_are_lost(ledgers):
+    ledgers.reject_both_accounts()
+    for queue in (QUEUE, MAIL_QUEUE):
+        until(lambda queue=queue: ledgers.dead_letters(queue) == 2)
+        ledgers.command("purge", f"dead.{queue}", "--yes")
+    runbook = (ROOT / "docs/runbooks/lost-broker-disk.md").read_text()
+    section = runbook.partition("## Rejected messages")[2].partition("\n## ")[0]
+    rejected, retry, redrive, *_ = commands_in(section.replace("DATABASE", '"$DATABASE_URL"'))
+    ledgers.paste(retry)
+    until(lambda: ledgers.dead_letters() == ledgers.dead_letters(MAIL_QUEUE) == 2)
+    ledgers.until_rejected(keys=4)
+    for line in ledgers.paste(rejected).splitlines()[1:]:
+        message_id, to, queue, *_ = line.split()
+        ledgers.paste(redrive.replace("ID", message_id).replace("QUEUE", queue).replace("TO", to))
+    for name in SUBSCRIBERS:
+        until(lambda name=name: len(ledgers.of(name)) == 4)
+        assert sorted(ledgers.of(name), key=lambda booking: booking[0]) == ["a1", "a2", "b1", "b2"]
 
 
 @pytest.mark.extended

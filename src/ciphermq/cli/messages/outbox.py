@@ -295,17 +295,33 @@ def _rejected(outbox: OutboxBase) -> list[RejectedMessage]:
     return store.read(rejected_messages.listed(store.now_ms()))
 
 
-def _retry_rejected(outbox: OutboxBase, message_ids: list[str]) -> int:
+def _own_routes(outbox: OutboxBase, to: str) -> set[int]:
+    """Return the routes whose only receiver is `to`. Raises `UsageError` for an unknown name."""
+    from ciphermq.client.outbox import outcomes
+    from ciphermq.client.outbox.base import store_of
+
+    receivers = store_of(outbox).read(outcomes.receivers_by_route())
+    known = {name for names in receivers.values() for name in names}
+    if to not in known:
+        raise outcomes.no_message_for(to, known)
+    return {route for route, names in receivers.items() if names == [to]}
+
+
+def _retry(
+    outbox: OutboxBase, failed_ids: list[str], rejected_ids: list[str], routes: set[int] | None
+) -> int:
+    """Put the copies on `routes`, or all copies, back for sending. Return how many messages."""
     from ciphermq.client.outbox import outcomes
     from ciphermq.client.outbox.base import RETRIED_TOGETHER, store_of
 
     store = store_of(outbox)
     write = store.bulk_writer()
-    rows = list(outcomes.by_row(message_ids).items())
-    return sum(
-        write(outcomes.retry_rejected(rows[at : at + RETRIED_TOGETHER], store.now_ms()))
-        for at in range(0, len(rows), RETRIED_TOGETHER)
-    )
+    count = 0
+    for put_back, named in ((outcomes.retry, failed_ids), (outcomes.retry_rejected, rejected_ids)):
+        rows = list(outcomes.by_row(named).items())
+        for at in range(0, len(rows), RETRIED_TOGETHER):
+            count += write(put_back(rows[at : at + RETRIED_TOGETHER], store.now_ms(), routes))
+    return count
 
 
 @group.command()
@@ -313,6 +329,10 @@ def retry(
     database: DatabaseArgument,
     message_ids: Annotated[
         list[str] | None, typer.Argument(metavar="[ID]...", help="The messages' ids.")
+    ] = None,
+    *,
+    to: Annotated[
+        str | None, typer.Option("--to", metavar="NAME", help="Only this receiver's copies.")
     ] = None,
     everything: Annotated[
         bool, typer.Option("--all", help="All failed ones that can be retried.")
@@ -324,6 +344,10 @@ def retry(
 ) -> None:
     """Send failed or rejected messages again, under the same ids.
 
+    Without --to, a message goes again to every receiver whose copy has failed or was rejected. --to
+    leaves out a copy that several receivers share: one for a named queue or an exchange, or one
+    without receipts.
+
     A service makes a message that it has rejected a dead letter again, without calling its handler.
     Then `ciphermq dead redrive` has it handled.
     """
@@ -332,18 +356,27 @@ def retry(
     with _open(database) as outbox:
         if all_rejected:
             _require_rejected_tables(outbox, database, writes=True)
+        routes = None if to is None else _own_routes(outbox, to)
         entries = outbox.failed() if everything else []
-        chosen = message_ids or [
-            each for entry in entries if entry.retryable for each in entry.message_ids
-        ]
-        again = [it.message_id for it in _rejected(outbox)] if all_rejected else message_ids or []
-        count = outbox.retry(*chosen) + _retry_rejected(outbox, again)
+        rejections = _rejected(outbox) if all_rejected else []
+        if to is not None:
+            entries = [entry for entry in entries if to in entry.receivers]
+            rejections = [entry for entry in rejections if to in entry.receivers]
+        failed_ids = [each for entry in entries if entry.retryable for each in entry.message_ids]
+        rejected_ids = [entry.message_id for entry in rejections]
+        count = _retry(outbox, message_ids or failed_ids, message_ids or rejected_ids, routes)
     said = f"{counted(count, 'message')} to be sent again"
     if others := sum(entry.count for entry in entries if not entry.retryable):
         said += f"; {_not_retried(others, database)}"
     report(said, {"messages": count}, as_json=as_json)
-    if (left := len(set(message_ids or ())) - count) > 0:
-        raise Unfinished(_not_retried(left, database))
+    asked = set(message_ids or ())
+    if to is not None:
+        asked.update(failed_ids, rejected_ids)
+    if (left := len(asked) - count) > 0:
+        problem = _not_retried(left, database)
+        if to is not None:
+            problem += f". --to leaves out a copy that {to} shares with other receivers"
+        raise Unfinished(problem)
 
 
 def _not_retried(count: int, database: str) -> str:

@@ -61,31 +61,27 @@ class OutboxHints:
 
         return self.outbox("resend", "--to", to, "--since", dates.to_text(since_ms))
 
-    def of_key(self, key: KeyBacklog, retry_reaches: set[str]) -> list[str]:
+    def of_key(self, key: KeyBacklog, retryable_for: set[str]) -> list[str]:
         """Return the lines that say what blocks a key, and how to unblock it.
 
-        `retry_reaches` has the receivers to which ``outbox retry`` would send the key's first
-        message again.
+        `retryable_for` has the receivers whose copies of the key's first message can be retried.
         """
         first, status = key.first_id, key.first_status
         # A copy that several receivers share is the message's only one, and `--to` refuses it.
         only_this_copy = ("--to", *key.receivers) if len(key.receivers) == 1 else ()
         cancel = self.outbox("cancel", first, *only_this_copy)
-        retry = self.outbox("retry", first)
-        can_retry = retry_reaches.issuperset(key.receivers)
-        # `retry` has no `--to`, so the operator must learn who else would get the message.
-        others = ", ".join(sorted(retry_reaches.difference(key.receivers)))
-        side_effect = f" (this also resends it to {others})" if others else ""
+        retry = self.outbox("retry", first, *only_this_copy)
+        can_retry = retryable_for.issuperset(key.receivers)
         steps = {}
         if status == "rejected":
             steps["to have it handled"] = _dead("redrive", key.queue, key.receivers, first)
             if can_retry:
-                steps[f"to replace its dead letter, if that is lost{side_effect}"] = retry
+                steps["to replace its dead letter, if that is lost"] = retry
             steps["to go on without it"] = cancel
         elif status == "failed":
             steps["to see why"] = self.outbox("failed", "--json")
             if can_retry:
-                steps[f"to send it again{side_effect}"] = retry
+                steps["to send it again"] = retry
             steps["to go on without it"] = cancel
         elif status == "sent":
             steps["to see if it is a dead letter"] = _dead("list", key.queue, key.receivers)

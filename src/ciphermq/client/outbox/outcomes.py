@@ -282,8 +282,13 @@ def by_row(message_ids: Iterable[str]) -> dict[bytes, Bitmap]:
     return asked
 
 
-def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
-    """Put failed messages back for sending, as `Outbox.retry` describes. Return their number."""
+def retry(
+    asked: Iterable[tuple[bytes, Bitmap]], now_ms: int, routes: Container[int] | None = None
+) -> Operation[int]:
+    """Put failed messages back for sending, as `Outbox.retry` describes. Return their number.
+
+    With `routes`, only the copies on those routes are put back.
+    """
     yield Sql(LOCK)
     retryable, retried = (yield from failed_payloads.retryable(now_ms)), 0
     restored = []
@@ -295,7 +300,8 @@ def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
         )
         found, left = 0, _Remainders()
         for seq, route, failed_bits in rows:
-            if bits := wanted & _bits(failed_bits):
+            bits = wanted & _bits(failed_bits)
+            if bits and (routes is None or route in routes):
                 found |= bits
                 yield from failed_payloads.restore(base, route, bits)
                 restored.append((base, route))
@@ -307,10 +313,21 @@ def retry(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
     return retried
 
 
-def retry_rejected(asked: Iterable[tuple[bytes, Bitmap]], now_ms: int) -> Operation[int]:
-    """Send rejected messages again, each in its place in its key. Returns their number."""
+def retry_rejected(
+    asked: Iterable[tuple[bytes, Bitmap]], now_ms: int, routes: Container[int] | None = None
+) -> Operation[int]:
+    """Send rejected messages again, each in its place in its key. Return their number.
+
+    With `routes`, only the copies on those routes are sent again.
+    """
     yield Sql(LOCK)
-    return (yield from rejected_messages.send_again(dict(asked), now_ms))
+    return (yield from rejected_messages.send_again(dict(asked), now_ms, routes))
+
+
+def receivers_by_route() -> Operation[dict[int, list[str]]]:
+    """Return the receivers of each route."""
+    rows = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
+    return {route: names.split(",") for route, names in rows}
 
 
 class CancelledMessages(NamedTuple):

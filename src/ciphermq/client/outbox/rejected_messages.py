@@ -12,7 +12,7 @@ receipt's outcome has no messages left.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -276,11 +276,14 @@ def withdraw(rejections: Sequence[Rejection], asked: Mapping[bytes, Bitmap]) -> 
         yield from release([each.base for each in some])
 
 
-def send_again(asked: Mapping[bytes, Bitmap], now_ms: int) -> Operation[int]:
+def send_again(
+    asked: Mapping[bytes, Bitmap], now_ms: int, routes: Container[int] | None = None
+) -> Operation[int]:
     """Put rejected messages back for sending, and return their number. The caller has the relay's
-    lock.
+    lock. With `routes`, only the copies on those routes are put back.
     """
     found = yield from find(list(asked), now_ms)
+    found = [each for each in found if routes is None or each.route in routes]
     if not (rejections := [each for each in found if each.bits & asked[each.base]]):
         return 0
     rows: defaultdict[int, Bitmap] = defaultdict(int)

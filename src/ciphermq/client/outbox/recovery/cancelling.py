@@ -52,7 +52,7 @@ class Cancellation:
         self._store = store
         self._write = store.bulk_writer()
         self._to = to
-        self._receivers = store.read(_receivers())
+        self._receivers = store.read(outcomes.receivers_by_route())
         self._routes = [route for route, names in self._receivers.items() if to in names]
         self._own = {route for route in self._routes if len(self._receivers[route]) == 1}
         if to is not None and not self._routes:
@@ -62,7 +62,7 @@ class Cancellation:
     def by_receiver(self) -> dict[str, int]:
         """Return how many messages were cancelled for each receiver."""
         lost: Counter[str] = Counter()
-        for route, names in self._store.read(_receivers()).items():
+        for route, names in self._store.read(outcomes.receivers_by_route()).items():
             lost.update(dict.fromkeys(names, self._by_route[route]))
         return {name: count for name, count in sorted(lost.items()) if count}
 
@@ -140,11 +140,6 @@ def _held_first(copies: Iterable[tuple[Any, ...]]) -> list[bytes]:
     release the message behind it.
     """
     return [row[0] for row in sorted(copies, key=lambda row: row[3:], reverse=True)]
-
-
-def _receivers() -> Operation[dict[int, list[str]]]:
-    rows = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
-    return {route: names.split(",") for route, names in rows}
 
 
 def _queues() -> Operation[dict[int, list[tuple[str, tuple[str, ...]]]]]:
