@@ -11,6 +11,7 @@ import sys
 import time
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 
@@ -20,7 +21,7 @@ from ciphermq.cli.main import run
 from ciphermq.client.database.operations import Sql, query
 from ciphermq.client.outbox import outcomes, rejected_messages
 from ciphermq.client.outbox.order import key_holds, key_order
-from ciphermq.client.outbox.relay import relay_keys
+from ciphermq.client.outbox.relay import monitoring, relay_keys
 from ciphermq.client.outbox.relay.relay_operations import OutboxTables
 from ciphermq.crypto import receipts
 from ciphermq.errors import NoReceipt, UsageError
@@ -291,6 +292,25 @@ def test_status_prints_no_retry_for_a_rejected_message_whose_payload_is_gone(ste
     status = steps.command("status")
     assert printed(status, "dead redrive")
     assert not printed(status, "outbox retry")
+
+
+async def test_the_metric_of_many_rejected_messages_is_five_minutes_old_at_most(steps, monkeypatch):
+    monkeypatch.setattr(monitoring, "_COUNT_INTERVAL", 0)
+    monkeypatch.setattr(monitoring, "_COUNT_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(monitoring, "_REJECTED_PER_SECOND", 1e-4)  # one weighs as much as 50,000
+    monitor = monitoring.RelayMonitor(steps.store)
+
+    async def scrape(second):
+        source = SimpleNamespace(monotonic=lambda: second)
+        monkeypatch.setattr(monitoring, "clock", SimpleNamespace(source=source))
+        page = await monitor.metrics()
+        return int(re.search(rb"^ciphermq_outbox_rejected_messages (\d+)", page, re.MULTILINE)[1])
+
+    steps.receipt(rejected := steps.add(b"x"), done=False)
+    assert await scrape(0) == 1
+    steps.outbox.cancel(rejected)
+    assert (await scrape(299), await scrape(300)) == (1, 0)
+    await monitor.close()
 
 
 def test_only_the_rejected_messages_of_a_row_go_again(steps):

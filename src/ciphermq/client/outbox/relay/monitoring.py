@@ -45,6 +45,8 @@ _REJECTED_PER_SECOND: Final = 5
 """How many rejected messages a second scrapes may read, on average. Counting one takes several
 look-ups, and they are kept for a week. So the more there are, the longer their count is reused.
 """
+_LONGEST_REUSE: Final = 300.0
+"""The most seconds for which that count is reused, so that a repair shows in the metric."""
 
 
 class MonitoredRelay(Protocol):
@@ -128,7 +130,8 @@ class RelayMonitor:
                 return self._database.read(read_status(now_ms(), self._rejected))
             status = self._database.read(read_status(now_ms()))
             self._rejected = status.rejected
-            self._recount_rejected_at = now + status.rejected / _REJECTED_PER_SECOND
+            reuse = min(status.rejected / _REJECTED_PER_SECOND, _LONGEST_REUSE)
+            self._recount_rejected_at = now + reuse
             return status
         return None
 
