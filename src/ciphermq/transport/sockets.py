@@ -1,7 +1,7 @@
 """Makes the TCP sockets of clients and servers.
 
-All other code uses only these sockets and the event loop. So a simulation can substitute its own
-network by replacing `listen` and `connect`.
+The transport's listener and dialler use only these sockets and the event loop. So a simulation can
+substitute its own network by replacing `listen` and `connect`.
 """
 
 from __future__ import annotations

@@ -82,7 +82,9 @@ class TlsConnection(ABC):
         self.peer = "an unknown address"
         """The peer's address, for use in logs and error messages."""
         self.writable = True
-        """Whether the output that waits to be sent is below the high-water mark."""
+        """Whether more output may be written. It becomes False when the unsent output exceeds the
+        high-water mark, and True again when enough of that output has been sent.
+        """
         self.lock = threading.RLock()
         """Held during all encryption, decryption and writing, which another thread may do too."""
         self._pump = pump

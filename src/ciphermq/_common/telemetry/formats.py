@@ -17,7 +17,7 @@ _RESERVED: Final = frozenset({"timestamp", "level", "logger", "message", "except
 
 
 class JsonFormatter(logging.Formatter):
-    """Formats each record as one line of JSON."""
+    """Formats each event as one line of JSON. A record may carry several message events."""
 
     def format(self, record: logging.LogRecord) -> str:
         # The text is cached, because a record is formatted several times. A rotating file formats

@@ -73,7 +73,11 @@ class RabbitMonitor:
         return [*map(str, self._hazards), *failure, *_engine_warnings(self._stats())]
 
     def metrics(self) -> dict[str, Values]:
-        """Return the metrics about policies. There are none until the first check has finished."""
+        """Return the metrics about policies.
+
+        There are none if the management API is not configured, or until the first check has
+        finished.
+        """
         if not self._checked:
             return {}
         return {

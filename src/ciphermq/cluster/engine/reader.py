@@ -5,9 +5,9 @@ unacknowledged for too long (30 minutes by default). So only that client's messa
 See `deliveries.timeouts`.
 
 The channel's deliveries go into one of the broker's `Queue` objects, from which all of the client's
-consumers take them. The prefetch is no higher than these consumers can use, so that other clients
-and servers get their share. A reader without consumers waits for `_LINGER` before it requeues its
-batches, because the client may be about to reconnect or to fetch again.
+consumers take them. The prefetch is raised only when these consumers could use more, so that other
+clients and servers get their share. A reader without consumers waits for `_LINGER` before it
+requeues its batches, because the client may be about to reconnect or to fetch again.
 """
 
 from __future__ import annotations

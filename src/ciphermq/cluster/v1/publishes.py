@@ -27,7 +27,7 @@ _log = get_logger("engine")
 
 
 class V1Publishes:
-    """Publishes the 1.x messages that clients send to this server, without duplicates."""
+    """Publishes the 1.x messages that clients send to this server, except detected duplicates."""
 
     def __init__(
         self,

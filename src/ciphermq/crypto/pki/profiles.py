@@ -1,7 +1,8 @@
 """Builds the CA's, clients' and servers' certificates, and CRLs.
 
 All of them are backdated by `limits.CLOCK_SKEW`. TLS allows no clock skew, so a machine with a slow
-clock would otherwise refuse them as not valid yet.
+clock would otherwise refuse them as not valid yet. A CRL that quickly follows another may be
+backdated by less, because it must have a later date than the previous CRL.
 """
 
 from __future__ import annotations

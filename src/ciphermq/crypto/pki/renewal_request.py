@@ -34,9 +34,9 @@ request every hour.
 """
 
 EARLY_RENEWAL: Final = 15 * limits.DAY  # limit
-"""A client asks for a renewal at least this long before its certificate expires, but never in the
-first half of the certificate's lifetime. So a program that runs weekly can ask in one run and get
-the answer in the next.
+"""If its CA accepts early requests, a client asks for a renewal at least this long before its
+certificate expires, but never in the first half of the certificate's lifetime. So a program that
+runs weekly can ask in one run and get the answer in the next.
 """
 
 MAX_REQUEST: Final = 2 * limits.MAX_CHAIN + 256

@@ -235,7 +235,8 @@ def newest_of(
     """Return the certificate that its holder should use, from a result of `history_of`.
 
     This is the unrevoked certificate that became valid most recently. It need not be the last one
-    issued, because the CA's clock may have been wrong then.
+    issued, because the CA's clock may have been wrong then. If every certificate is revoked or not
+    valid yet, the last one issued is returned.
     """
     revoked = authority.revocation_list().serials
     usable = [c for c in history if dates.has_begun(c, now_ms) and c.serial_number not in revoked]

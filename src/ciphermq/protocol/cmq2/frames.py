@@ -307,7 +307,8 @@ class Declare(Packed, frozen=True):
     exchange: dict[str, Any] | None = None
     route: MessageRoute | None = None
     """Only when declaring the queue for a large payload's chunks: where the payload's manifest will
-    be sent. The server can then refuse a bad route now, before any chunk is sent.
+    be sent. Before any chunk is sent, the server can then refuse a route that the client may not
+    use or that leads to no queue, and a payload that could never fit its queues.
     """
     reuse: bool = False
     """Only for a reply queue: the server may reuse an idle reply queue instead of making this one.

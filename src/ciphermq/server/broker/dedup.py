@@ -222,7 +222,7 @@ class Dedup:
         self._add_to_index(key, row, slice_.number)
 
     def _add_to_index(self, key: bytes, row: int, number: int) -> None:
-        """Add an index entry, and remove the stale entries at the front of its bucket."""
+        """Add an index entry. If its bucket is long, remove stale entries from the front first."""
         mixed = hash(key)
         spot = mixed & self._mask
         bucket = self._index[spot]

@@ -491,7 +491,9 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
     """What the broker remembers of a batch while any queue holds any of its messages."""
 
     seq: int
-    """The batch's sequence number: the lsn of the record that published it."""
+    """The batch's sequence number: the lsn of the record that published it. A batch that has moved
+    here from another engine has the lsn of an empty ACK record instead.
+    """
     id: int
     """The batch id as a number, which takes fewer bytes."""
     sender: str

@@ -25,7 +25,9 @@ from ciphermq.crypto.keystore.pkcs11.objects import get
 from ciphermq.errors import TokenError, WrapRefused
 
 _READABLE_RESULT: Final = {Attribute.SENSITIVE: False, Attribute.EXTRACTABLE: True}
-"""The attributes of the temporary object that holds ECDH's result. They allow reading its value."""
+"""The attributes that allow reading ECDH's result. The result is a session object, which is never
+stored on the token, and is destroyed once it has been read.
+"""
 _P256_BYTES: Final = 32
 _UNSUPPORTED: Final = (MechanismInvalid, MechanismParamInvalid, FunctionNotSupported)
 """Errors for an operation that the token does not support."""
