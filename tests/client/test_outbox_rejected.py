@@ -313,6 +313,18 @@ async def test_the_metric_of_many_rejected_messages_is_five_minutes_old_at_most(
     await monitor.close()
 
 
+@pytest.mark.parametrize("make_outbox", ["postgresql"], indirect=True)
+def test_a_receipt_rewrites_no_other_subscribers_kept_row(steps):
+    first = steps.add(b"x", ["bob", "carol", "dave"], **HOLD)
+    versions = set()
+    for name in ("bob", "carol", "dave"):
+        steps.receipt(first, done=True, of=name, keep=True)
+        versions.update(steps.stored.sql("SELECT route, ctid::text FROM @kept"))
+    assert len(versions) == 3
+    steps.outbox.resend(to="bob", since=datetime(2000, 1, 1, tzinfo=UTC))
+    assert steps.stored.sql(f"SELECT count(*) FROM @failed WHERE {key_holds.IS_HOLD}") == [(1,)]
+
+
 def test_only_the_rejected_messages_of_a_row_go_again(steps):
     sent = steps.stored.add_many([b"x"] * 4)
     for index, each in enumerate(sent):

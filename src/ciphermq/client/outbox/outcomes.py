@@ -454,10 +454,15 @@ def settle(
     )
     trusted = _is_after_restore(receipt, rows)
     kinds = ("owed", "failed", "cancelled", "rejected") if trusted else ("rejected",)
+    hold_routes = {
+        number
+        for kind, _, number, *_ in rows
+        if kind == "hold" and number in routes and where in destinations(routes[number])
+    }
     holds = {
         base: seq
         for kind, seq, number, base, *_ in rows
-        if kind == "hold" and number in routes and where in destinations(routes[number])
+        if kind == "hold" and number in hold_routes
     }
     ended_holds = {base: seq for base, seq in holds.items() if trusted and named[base][1] & 1}
     rows = [row for row in rows if row[0] in kinds]
@@ -501,7 +506,7 @@ def settle(
     redriven = [base for _, base, _, _ in replaced]
     if keep:
         yield from _keep(answered, redriven, now_ms)
-        yield from key_holds.note_in_kept(list(ended_holds))
+        yield from key_holds.note_in_kept(list(ended_holds), sorted(hold_routes))
     yield from _keep_rejected(answered, receipt_id, now_ms, are_kept=keep)
     holds_deleted = key_holds.deleting(list(ended_holds.values()))
     if outcomes:

@@ -9,7 +9,7 @@ delete the hold when the message is done. `find_ended` finds such holds later.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, Literal
 
@@ -82,10 +82,16 @@ def delete_with_failures(condition: str, *values: object) -> Operation[None]:
     )
 
 
-def note_in_kept(bases: Sequence[bytes]) -> Operation[None]:
-    """Record in the kept rows with these ids that they had holds, before the holds are deleted."""
+def note_in_kept(bases: Sequence[bytes], routes: Iterable[int] = ()) -> Operation[None]:
+    """Record in the kept rows with these ids that they had holds, before the holds are deleted.
+
+    Each subscriber has a kept row with the message's id. With `routes`, only the rows of those
+    routes are written.
+    """
     note = f"UPDATE {kept_payloads.TABLE} SET receipts = {_HAD_HOLD} WHERE id = ANY ($1::bytea[])"
-    yield from together(for_any(note, bases))
+    listed = ", ".join(f"{route:d}" for route in routes)
+    of_routes = f" AND route IN ({listed})" if listed else ""
+    yield from together(for_any(note + of_routes, bases))
 
 
 def restore(kept: Mapping[int, bytes]) -> Operation[None]:
