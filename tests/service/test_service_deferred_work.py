@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 from contextlib import contextmanager, suppress
 
 import pytest
@@ -11,6 +12,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 from ciphermq import Service
+from ciphermq.service.orm.session_notes import SessionNotes
 
 CLEAN_UPS = ["after_rollback", "after_soft_rollback", "after_transaction_end"]
 STEPS = ("add", "commit", "rollback")
@@ -193,6 +195,37 @@ def test_work_that_moves_to_the_parent_of_a_savepoint_is_done_once(engine):
     with Service("billing", database=sessions).transaction() as db, db.begin_nested():
         db.info["inner"] = [1]
     assert done == [1]
+
+
+def test_a_record_that_is_replaced_after_its_commit_comes_back_whole(engine):
+    """Flask-SQLAlchemy notes its changes in this way."""
+    sessions, done = sessionmaker(engine), []
+    event.listen(sessions, "after_commit", lambda db: done.extend(db.info.pop("changes").values()))
+    with Service("billing", database=sessions).transaction() as db:
+        db.info["changes"] = {1: ("alice", "update"), 2: ("bob", "update")}
+        db.commit()
+        db.info["changes"][1] = ("alice", "delete")
+        db.commit()
+    assert done == [("alice", "update"), ("alice", "delete"), ("bob", "update")]
+
+
+@pytest.mark.parametrize("kind", [list, set, dict])
+def test_saving_a_growing_note_makes_no_call_for_each_item(kind):
+    size, calls = 5000, []
+    records = [(str(number), (number, "insert")) for number in range(size)]
+    session = sessionmaker()(info={"deferred": kind()})
+    note, notes = session.info["deferred"], SessionNotes(session)
+    add = note.extend if kind is list else note.update
+    add(records[:-1])
+    notes.save(None)
+    add(records[-1:])
+    sys.setprofile(lambda *_: calls.append(None))
+    try:
+        notes.save(None)
+    finally:
+        sys.setprofile(None)
+    assert len(calls) < size
+    assert [(each.notes["info", "deferred"], each.lost) for each in notes.commits] == [(note, {})]
 
 
 def test_the_end_of_a_transaction_is_reported_after_its_commit(engine):

@@ -5,6 +5,9 @@ when a transaction is rolled back or begins. Without a service, `after_commit` h
 each commit by then. In a service, `commit()` only releases a savepoint, and `after_commit` waits
 for the real commit. So the notes are copied at each `commit()`. If some are gone later,
 `after_commit` gets a call of its own for that commit, with the lost notes back in place.
+
+A handler may commit thousands of times while its notes grow, and each commit copies and compares
+all of them. So the usual case, in which nothing was dropped, runs no Python code for each item.
 """
 
 from __future__ import annotations
@@ -164,6 +167,12 @@ def _is_collection(value: object) -> bool:
     return isinstance(value, dict) or type(value) in _flat_collections()
 
 
+def _is_mutable_collection(kind: type) -> bool:
+    return issubclass(kind, dict) or (
+        kind in _flat_collections() and kind not in (tuple, frozenset)
+    )
+
+
 def _has_work(value: Any, depth: int = _DEPTH) -> bool:
     """Whether a note is more than an empty collection, None or False."""
     if isinstance(value, dict) and depth:
@@ -180,8 +189,9 @@ def _copied(value: Any, depth: int = _DEPTH) -> Any:
     if not isinstance(value, dict):
         return type(value)(value)
     made = copy(value)
-    for key, item in value.items():
-        made[key] = _copied(item, depth - 1)
+    if any(map(_is_mutable_collection, set(map(type, value.values())))):
+        for key, item in value.items():
+            made[key] = _copied(item, depth - 1)
     return made
 
 
@@ -192,9 +202,15 @@ def _without(saved: Any, present: Any, depth: int = _DEPTH) -> Any:
         return None if saved is present or (is_text_or_number and saved == present) else saved
     if type(present) is not type(saved):
         return saved
+    if isinstance(saved, tuple) and saved:
+        # A tuple is usually one record, such as ``(row, "update")``. A part of it would be useless.
+        return None if _begins_with(present, saved) else saved
     if not isinstance(saved, dict):
         return type(saved)(_items_without(saved, present))
     rest = copy(saved)
+    if _begins_with(present, saved) and _begins_with(present.values(), saved.values()):
+        rest.clear()
+        return rest
     for key, item in saved.items():
         if key not in present:
             continue
@@ -206,8 +222,13 @@ def _without(saved: Any, present: Any, depth: int = _DEPTH) -> Any:
     return rest
 
 
+def _begins_with(present: Any, saved: Any) -> bool:
+    """Return whether the first items of `present` are the very objects in `saved`."""
+    return len(saved) <= len(present) and all(map(is_, saved, present))
+
+
 def _items_without(saved: Any, present: Any) -> Iterator[object]:
-    if len(saved) <= len(present) and all(map(is_, saved, present)):
+    if (isinstance(saved, set) and saved <= present) or _begins_with(present, saved):
         return  # the usual case: the application has only appended
     counts = Counter(map(id, present))
     for item in saved:
