@@ -38,6 +38,11 @@ def test_urllib3s_error_keeps_its_host_and_loses_its_url():
     assert "bank.example" in edited(error)
 
 
+@pytest.mark.parametrize("text", [f"Timeout to host {ADDRESS}", f"Timeout to host '{ADDRESS}'"])
+def test_a_url_is_removed_whatever_words_come_before_it(text):
+    assert edited(httpx.ConnectTimeout(text)) == "Timeout to host"
+
+
 @pytest.mark.parametrize(
     ("statement", "left"),
     [

@@ -46,6 +46,7 @@ _START_OF_VALUES: Final = re.compile(
     | (?<=value)\ " | (?<=near)\ "      # value "..." is out of range; syntax error at or near "..."
     | (?:\ for|\ with|,)\ url\b         # 404 Not Found for url ...
     | (?<=URL)\ '                       # Invalid URL '...'
+    | \ ?["']?\b[a-z]+://               # Connection timeout to host https://...
     """,
     re.VERBOSE,
 )
