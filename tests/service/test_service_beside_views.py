@@ -296,10 +296,10 @@ def test_a_view_writes_while_many_handlers_have_a_backlog(
     monkeypatch.setattr(handler_queue, "_LONGEST_RUN", 0.3)
     database = engine if is_orm else file
     service, topics = Service("billing", database=database), ["a", "b", "c", "d", "e", "f"]
-    served, has_ended = set(), threading.Event()
+    served, has_ended = [], threading.Event()
 
     def job(topic: str, db):
-        served.add(topic)
+        served.append(topic)
         has_ended.wait(0.2)
 
     for topic in topics:
@@ -311,9 +311,13 @@ def test_a_view_writes_while_many_handlers_have_a_backlog(
     try:
         for _ in range(4):
             served.clear()
-            until(lambda: len(served) > 1)
-            run(file, "INSERT INTO copies VALUES (1)", timeout=3)
-        until(lambda: len(served) == len(topics))
+            until(lambda: len(set(served)) > 1)
+            # The view's wait is counted in jobs, because a busy machine slows the jobs down too.
+            with closing(sqlite3.connect(file, timeout=60)) as view, view:
+                jobs_before = len(served)
+                view.execute("INSERT INTO copies VALUES (1)")
+                assert len(served) - jobs_before <= 15
+        until(lambda: set(served) == set(topics))
     finally:
         has_ended.set()
 
