@@ -167,11 +167,12 @@ class TemporaryBroker:
     ) -> None:
         """Wait until the services of `run` have handled and sent all messages that are due.
 
-        The receipts that they owe each other have arrived then, and commit hooks have ended. A
+        By then, the services have received each other's receipts, and commit hooks have ended. A
         message whose transaction is still open counts as not sent.
 
         Args:
-            *others: Services that run in another thread otherwise, as in FastAPI's `TestClient`.
+            *others: Services that were started in some other way, such as by FastAPI's
+                `TestClient`.
             timeout: How long to wait, by the real clock.
             allow_errors: Whether to go on waiting when a message has failed or is a dead letter.
                 By default the exception of a handler in a service of `run`, or of its decoding, is
@@ -181,7 +182,8 @@ class TemporaryBroker:
             AssertionError: A message has become a dead letter for any other reason. Each dead
                 letter is reported once.
             WaitTimeout: Something is left to do after `timeout`. The error says what.
-            UsageError: Another deployment's message holds up the `key` of one of these.
+            UsageError: A service's message waits behind another deployment's message with the same
+                `key`.
             CipherMQError: A service has failed.
         """
         from ciphermq.testing.dead_letters import DeadLetterWatch
@@ -252,7 +254,7 @@ class TemporaryBroker:
             raise
 
     async def __aexit__(self, *_: object) -> None:
-        self._close()  # not in a thread: a cancellation must not skip it
+        self._close()  # not in a thread, where a cancellation could skip the clean-up
 
     @property
     def _opened(self) -> InProcessDeployment:
@@ -265,7 +267,7 @@ class TemporaryBroker:
             raise UsageError("a TemporaryBroker can be entered only once: make a new one")
 
     def _no_stand_in(self, _service: Service) -> None:
-        """Return no stand-in: services use this broker, even in a suite on `InlineBroker`."""
+        """Return None, so that services use this broker even inside an `InlineBroker`'s block."""
 
     def _close(self) -> None:
         from ciphermq.service import stand_in

@@ -31,7 +31,10 @@ class DeadLetterWatch:
         self._reported: set[tuple[object, ...]] = set()
 
     def new(self, admin: sync.Client, failed: _Failed) -> list[str]:
-        """Describe the new dead letters, except those caused by an exception that the test gets."""
+        """Describe the new dead letters, except those caused by a handler's exception.
+
+        The test is told about such an exception itself.
+        """
         found = dict(_dead_letters(admin, failed))
         new = [text for key, text in found.items() if key not in self._reported]
         self._reported |= found.keys()
@@ -46,7 +49,7 @@ def _dead_letters(admin: sync.Client, failed: _Failed) -> Iterator[tuple[tuple[o
             continue
         try:
             batches = admin.peek(name, _MOST_PEEKED)
-        except NotFound:  # it was deleted meanwhile
+        except NotFound:  # the queue was deleted meanwhile
             continue
         for batch in batches:
             dead = batch["dead"]

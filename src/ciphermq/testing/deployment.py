@@ -33,8 +33,10 @@ servers, and a temporary broker must not touch anything outside of its directory
 """
 
 _MAX_CONNECTIONS: Final = 512
-"""This fits into the usual limit of 1,024 open files. With more connections, the server would raise
-that limit for the whole process.
+"""The temporary broker's limit on connections.
+
+It fits into the usual limit of 1,024 open files. With more connections, the server would raise that
+limit for the whole process.
 """
 
 

@@ -42,8 +42,8 @@ def in_any_loop(database: Any) -> Iterator[None]:
 def _unpooled(kind: type[Any]) -> type[Any]:
     """Return a subclass of the pool class `kind` that behaves like `NullPool`.
 
-    A real `NullPool` won't do, because the Inbox can't copy its settings from an engine that has a
-    listener.
+    A real `NullPool` won't do, because the Inbox can't copy such a pool's settings if the engine
+    has an event listener.
     """
     null = import_module("sqlalchemy.pool").NullPool
     methods = {name: getattr(null, name) for name in ("_do_get", "_do_return_conn")}

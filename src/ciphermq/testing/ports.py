@@ -22,8 +22,8 @@ from typing import Final
 
 from ciphermq.errors import Unfinished
 
-# A block costs one file descriptor. Every process must use the same size, or their blocks would
-# overlap.
+# Ports are reserved in blocks, and each block costs one file descriptor. Every process must use the
+# same block size, or their blocks would overlap.
 BLOCK_SIZE: Final = 32
 
 # Most well-known services listen below this port, and may start at any time.
@@ -74,7 +74,7 @@ class PortPool:
                     return port
 
     def close(self) -> None:
-        """Release every block."""
+        """Release all ports that this pool has reserved."""
         with self._lock:
             self._ports.clear()
             while self._reservations:

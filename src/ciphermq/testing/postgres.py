@@ -114,7 +114,7 @@ class PostgresServer:
             dynamic_shared_memory_type="mmap",
             shared_buffers="16MB",
             max_connections="40",
-            # Only the server is ever killed, never the machine, so its writes survive.
+            # Only the server is ever killed, never the machine, so writes survive without fsync.
             fsync="off",
         )
 

@@ -179,8 +179,8 @@ class TemporaryDeployment:
     ) -> None:
         """Make the deployment in the new directory `directory`, without passphrases.
 
-        `plans` maps a client's name to the token that keeps its keys. `hosts` lists further names
-        and addresses for the broker's certificate.
+        `plans` maps a client's name to the PKCS#11 token that keeps its keys. `hosts` lists further
+        names and addresses for the broker's certificate.
         """
         self.directory = directory
         self.port = port
@@ -255,7 +255,7 @@ class TemporaryDeployment:
         return process
 
     def register(self, name: str) -> None:
-        """Register a client's key with the broker, before anything is sealed to it."""
+        """Register a client's key with the broker, so that others can encrypt messages for it."""
 
         async def register() -> None:
             async with self._connect(name) as client:

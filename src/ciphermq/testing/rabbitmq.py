@@ -108,7 +108,7 @@ class RabbitNode:
         return json.loads(data) if data else None
 
     def start(self) -> None:
-        """Start the node, and return when it serves.
+        """Start the node, and return when it accepts connections.
 
         The kernel kills the node when the calling thread ends.
         """
@@ -124,7 +124,7 @@ class RabbitNode:
         self._launch(str(own or SERVER))
 
     def wait_until_ready(self) -> None:
-        """Return when the node serves."""
+        """Wait until the node accepts connections."""
         server = self._processes[-1]
         deadline = time.monotonic() + _START_TIMEOUT
         while not self._serves():
@@ -155,7 +155,7 @@ class RabbitNode:
 
     @property
     def running(self) -> bool:
-        """Whether the node's process exists. It may not serve yet, or not any more."""
+        """Whether the node's process exists. It may not be accepting connections."""
         return bool(self._processes) and self._processes[-1].poll() is None
 
     @property
@@ -223,7 +223,8 @@ class RabbitNode:
             "RABBITMQ_CONFIG_FILE": str(here / "rabbitmq.conf"),
             "RABBITMQ_ADVANCED_CONFIG_FILE": str(here / "advanced.config"),
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"-kernel inet_dist_use_interface {interface}",
-            # With this, the start script replaces itself with the server instead of supervising it.
+            # With this variable, the start script replaces itself with the server instead of
+            # supervising it.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
         with (here / "output").open("ab") as output:

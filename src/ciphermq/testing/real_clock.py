@@ -23,14 +23,16 @@ _MONOTONIC: Final = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 """The clock behind `time.monotonic`, on macOS and elsewhere."""
 
 _MOST_AHEAD_NS: Final = limits.CLOCK_SKEW * 10**9
-"""How far ahead CipherMQ follows time-machine. After a longer jump, a connected client would
-conclude that its own clock is wrong.
+"""The longest jump into the future, made with the library time-machine, that CipherMQ follows.
+
+After a longer jump, a connected client would conclude that its own clock is wrong.
 """
 
 
 def monotonic() -> float:
-    """Return the real `time.monotonic`, through `clock_gettime`, which neither library fakes for
-    this clock.
+    """Return the real `time.monotonic`, even while a test fakes the time.
+
+    Neither freezegun nor time-machine fakes `clock_gettime` for this clock.
     """
     return time.clock_gettime(_MONOTONIC)
 
@@ -66,7 +68,11 @@ _REAL: Final = _RealTime()
 
 
 class _TestTime(_RealTime):
-    """The real time, or time-machine's time of day if that is in the near future."""
+    """A `time` module that shows the real time, unless the test has skipped a little ahead.
+
+    A test skips a message's delay with the library time-machine. A jump of `_MOST_AHEAD_NS` or more
+    is ignored, because a connected client would conclude that its clock is wrong.
+    """
 
     def time_ns(self) -> int:
         real: int = _REAL.time_ns()

@@ -31,12 +31,14 @@ _POLL: Final = 0.02
 _UNSETTLED: Final = (
     "SELECT DISTINCT receivers, routing_key, again_ms = 0 FROM ciphermq_outbox_waiting"  # noqa: S608
     " JOIN ciphermq_outbox_route r ON r.id = route WHERE due_ms <= $1::bigint"
-    " AND again_ms >= -1"  # a held message waits for one of these, or for one that is not due
+    # Skip messages that are held back by their ordering key. Each waits for a message that this
+    # query finds anyway, or for a message that is not due.
+    " AND again_ms >= -1"
     f" AND {foreign_rows.not_among(2)}"
     " UNION SELECT receivers, routing_key, 1 = 1 FROM ciphermq_outbox_sealed"
     " JOIN ciphermq_outbox_route r ON r.id = route"
 )
-"""The destinations with messages in the Outbox, and whether the broker still lacks some."""
+"""Selects each destination that has messages in the Outbox, and whether any is still unsent."""
 
 
 class ServiceThread:

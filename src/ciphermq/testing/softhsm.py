@@ -1,7 +1,7 @@
 """Makes a SoftHSM token in its own directory, for the demo and the benchmarks on machines without a
-device.
+hardware security module (HSM).
 
-SoftHSM keeps its keys in files, so it protects nothing. It is used exactly like a device.
+SoftHSM keeps its keys in files, so it protects nothing. It is used exactly like a real HSM.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""SQLAlchemy on aiosqlite, on which tests run an application that has PostgreSQL in production.
+"""Supports SQLAlchemy on aiosqlite, which tests often use in place of PostgreSQL.
 
 A real service refuses this driver, so only an `InlineBroker` has transactions for it.
 """
@@ -19,7 +19,7 @@ from ciphermq.service.orm.sources import AlchemySource
 
 
 async def aiosqlite_connection(db: Any) -> Any:
-    """Return the `AsyncConnection` that `db` is or has, or None if that is not on SQLite."""
+    """Return the `AsyncConnection` behind `db`, or None if `db` is not async SQLite."""
     if failures.library(db) != "sqlalchemy":
         return None
     db = db() if hasattr(db, "registry") else db  # an `async_scoped_session`
@@ -31,10 +31,10 @@ async def aiosqlite_connection(db: Any) -> Any:
 def begin_on_aiosqlite(connection: Any) -> bool:
     """Begin a transaction unless the connection autocommits, and return whether one is open.
 
-    `connection` is the blocking side of an `AsyncConnection`, so call this in its greenlet.
+    `connection` is the blocking side of an `AsyncConnection`, so call this through `run_sync`.
     """
     driver = connection.connection.driver_connection
-    if not connection.in_transaction():  # or its `commit` would do nothing
+    if not connection.in_transaction():  # otherwise SQLAlchemy's `commit` would do nothing
         connection.begin()
     if not driver.in_transaction and driver.isolation_level is not None:
         connection.exec_driver_sql("BEGIN IMMEDIATE")
@@ -42,7 +42,7 @@ def begin_on_aiosqlite(connection: Any) -> bool:
 
 
 class AiosqliteDatabase:
-    """The part of `ServiceDatabase` that an `InlineBroker` uses."""
+    """Implements for aiosqlite the part of `ServiceDatabase` that an `InlineBroker` uses."""
 
     def __init__(self, source: AlchemySource) -> None:
         self.call_slots = CallSlots()
@@ -50,11 +50,11 @@ class AiosqliteDatabase:
         self._warned: set[str] = set()
 
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
-        """Raise `UsageError` for a plain function."""
+        """Raise `UsageError` if a handler or `on_start` function is not async."""
         self._source.check(is_async=is_async)
 
     def pooling(self, _size: object) -> AbstractAsyncContextManager[object]:
-        """Do nothing, because the engine has the pool."""
+        """Do nothing, because SQLAlchemy's engine has its own connection pool."""
         return nullcontext()
 
     def transaction(self, *, alone: bool = False) -> NoReturn:

@@ -1,4 +1,4 @@
-"""`InlineBroker`, as a test uses it."""
+"""The public interface of `InlineBroker`, which lets tests run services without a real broker."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class InlineBroker:
     """Records what services send, and calls their handlers when the test asks for that.
 
     Inside its `with` block, no `Service` of the process needs a broker or an identity, and
-    `Service.lifespan` only calls the `on_start` functions. A block inside another begins without
+    `Service.lifespan` only calls the `on_start` functions. A nested `InlineBroker` starts without
     messages. A service that is running on a real broker stays there.
 
     Attributes:
@@ -34,13 +34,15 @@ class InlineBroker:
         self._services: InlineServices | None = None
 
     def start(self) -> Self:
-        """Do what entering the block does. At the top of a module of tests, this covers them all.
+        """Open the broker without a `with` block.
+
+        Call this at the top of a test module to cover all of the module's tests.
 
         Returns:
             The broker.
 
         Raises:
-            UsageError: It is open already.
+            UsageError: The broker is open already.
         """
         from ciphermq.testing.inline.services import InlineServices
 
@@ -50,7 +52,10 @@ class InlineBroker:
         return self
 
     def stop(self) -> None:
-        """Do what leaving the block does: drop all messages, and let services send again."""
+        """Close the broker, as the end of its `with` block does, and drop all messages.
+
+        Services then send as they did before `start`.
+        """
         if (services := self._services) is not None:
             self._services = None
             services.close()
@@ -60,9 +65,9 @@ class InlineBroker:
 
         Args:
             service: The service.
-            database: What `Service` takes, also on aiosqlite. Or the connection of SQLAlchemy,
-                Django, psycopg or asyncpg that has the test's own transaction: the service then
-                uses savepoints in that.
+            database: Any `database` that `Service` accepts, or SQLAlchemy on aiosqlite. It may also
+                be the SQLAlchemy, Django, psycopg or asyncpg connection on which the test has its
+                own transaction open. The service then uses savepoints in that transaction.
 
         Raises:
             UsageError: An argument is invalid.
@@ -70,7 +75,7 @@ class InlineBroker:
         self._opened.of(service).use(database)
 
     def sent(self, service: Service) -> list[SentMessage]:
-        """List what a service has sent, whether it is handled or not.
+        """List what a service has sent, whether or not the messages have been handled.
 
         Args:
             service: The sender.
@@ -83,7 +88,7 @@ class InlineBroker:
     def run_until_idle(
         self, *services: Service, advance: Seconds = 0, allow_errors: bool = False
     ) -> None:
-        """Call these services' handlers here, until no message for them is due.
+        """Call these services' handlers from the test, until no message for them is due.
 
         A handler's exception is raised after its rollback. A message that has failed or was
         requeued is delivered again by the next call.
@@ -119,7 +124,7 @@ class InlineBroker:
             UsageError: No service is named.
 
         Cancellation:
-            Rolls the running handler back.
+            Cancelling the call rolls back the running handler's transaction.
         """
         from ciphermq.testing.inline.dispatch import InlineDispatcher
 
@@ -137,15 +142,17 @@ class InlineBroker:
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
     ) -> None:
-        """Call one handler here with a new message. Its exception is raised after its rollback.
+        """Call one handler with a new message.
+
+        If the handler fails, its transaction is rolled back and its exception is raised.
 
         Args:
             service: The receiver.
             payload: What `Service.send` takes. It is encoded, and decoded for the handler.
             sender: The client that the message is from.
             topic: The handler's topic, instead of `queue`.
-            queue: The handler's queue or group. The default is the service's only handler, or else
-                that of its inbox.
+            queue: The handler's queue or group. The default is the queue of the service's only
+                handler, or else the service's inbox queue.
             routing_key: Makes the message come through the handler's exchange, with this key.
             headers: Application headers.
             content_type: The payload's media type.
@@ -192,7 +199,7 @@ class InlineBroker:
             UsageError: An argument is invalid.
 
         Cancellation:
-            Rolls the handler back.
+            Cancelling the call rolls back the handler's transaction.
         """
         from ciphermq.testing.inline.dispatch import InlineDispatcher
 

@@ -20,11 +20,16 @@ from ciphermq.testing.inline.database import InlineDatabase
 
 
 class CallContext:
-    """The context of one call. Create it in the test's context, which selects the database."""
+    """The fresh `contextvars.Context` in which one handler call runs.
+
+    Create this object from the test's own code, because the test's context variables may select the
+    database, as Flask's current application does.
+    """
 
     def __init__(self, database: InlineDatabase) -> None:
         self._context = Context()
-        # CipherMQ's own variables keep a call from waiting for a transaction that is around it.
+        # Copy CipherMQ's own variables. They record any enclosing transaction, for which the
+        # handler would otherwise wait.
         for variable, value in copy_context().items():
             if variable.name.startswith("ciphermq_"):
                 self._context.run(variable.set, value)

@@ -21,7 +21,10 @@ from ciphermq.testing.inline.queues import QueuedCopy, RecordedSend
 
 
 class InlineCall(HandlerCaller):
-    """Raises what the handler or a commit hook raises. After a commit, `copy` is done."""
+    """One call of a handler with one message. Errors of the handler or a commit hook are raised.
+
+    Once the call's transaction has committed, the queued message `copy` gets the outcome "done".
+    """
 
     def __init__(
         self,
@@ -34,11 +37,14 @@ class InlineCall(HandlerCaller):
         super().__init__(handler, database.real(), metrics, CrashIsolation(), self._note_invalid)
         self.settlement = settlements.ACK
         self.invalid: Exception | None = None
-        """Why the payload can't be decoded."""
+        """The error from decoding the payload, or None if there was none."""
         self._inline = database
         self._copy = copy
         self._entry = SendMark(CommitStatus.ROLLED_BACK)
-        """In place of the Inbox's entry, this tells a failed hook from a failed commit."""
+        """Tracks whether the call's transaction has committed, as an Inbox entry does in
+        production. After an error, it shows whether the commit failed or only a hook that ran
+        afterwards.
+        """
         sent = send.sent
         origin = DeliveryInfo(
             queue=handler.queue,
@@ -87,7 +93,10 @@ class InlineCall(HandlerCaller):
 
 
 class _NoBroker:
-    """A `DeliveryHolder` that needs no news: the call's transaction decides the outcome."""
+    """A `DeliveryHolder` that ignores acks and nacks.
+
+    The handler's transaction alone decides the message's outcome.
+    """
 
     lost = False
 

@@ -1,5 +1,8 @@
-"""A service's transactions under an `InlineBroker`: the real ones without an Inbox's entry, or
-savepoints in the transaction that a test rolls back at its end."""
+"""A service's transactions under an `InlineBroker`.
+
+They are real transactions, but write no Inbox entry. If the test has its own transaction, which it
+rolls back at its end, they are savepoints in that transaction.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ from ciphermq.testing.inline.aiosqlite_database import AiosqliteDatabase, begin_
 
 
 def is_connection(value: object) -> bool:
-    """Whether it is one connection of SQLAlchemy, psycopg or asyncpg."""
+    """Return whether `value` is a single connection of SQLAlchemy, psycopg or asyncpg."""
     if failures.library(value) == "sqlalchemy":
         return hasattr(value, "exec_driver_sql")
     return failures.library(value) in ("psycopg", "asyncpg") and hasattr(value, "transaction")
@@ -49,8 +52,10 @@ _pinned: ContextVar[_Pinned | None] = ContextVar("ciphermq_inline_database", def
 
 
 class InlineDatabase:
-    """A service's database under `InlineBroker`. `choose` returns the real database for which
-    `where` stands at present.
+    """A service's database under `InlineBroker`.
+
+    `where` is the `database` argument that the application or the test gave. `choose` resolves it
+    to the current `ServiceDatabase`.
     """
 
     def __init__(
@@ -62,14 +67,14 @@ class InlineDatabase:
         self._warned: set[str] = set()
         self._aiosqlite: dict[AlchemySource, AiosqliteDatabase] = {}
         self._open_blocks: list[object] = []
-        """A token for each open block of `transaction` inside the test's transaction."""
+        """A token for each open `Service.transaction` block inside the test's transaction."""
 
     def inside(self, connection: object) -> InlineDatabase:
-        """This database, within the test's transaction on `connection`."""
+        """Return a copy of this database that uses the test's transaction on `connection`."""
         return InlineDatabase(self.where, self.real, connection)
 
     def real(self) -> ServiceDatabase:
-        """Return the database for which `where` stands at present."""
+        """Return the `ServiceDatabase` that the service's `database` argument now resolves to."""
         if (pinned := _pinned.get()) and pinned.owner is self:
             return pinned.real
         source = self._source()
@@ -79,26 +84,29 @@ class InlineDatabase:
         return self._choose()
 
     def pin_in(self, context: Context) -> None:
-        """Make `where` stand for the present database in `context` too.
+        """Make code that runs in `context` use the same database as the caller does now.
 
         The test's context selects Flask's application, and a handler doesn't get that context.
         """
         context.run(_pinned.set, _Pinned(self, self._source(), self.real()))
 
     def watch_own_block(self) -> Callable[[], bool]:
-        """Return a function that says whether the present block of `transaction` is still open."""
+        """Return a check of whether the current `Service.transaction` block is still open."""
         outermost = next(iter(self._open_blocks), None)
         return lambda: outermost in self._open_blocks
 
     def test_connection(self) -> Any:
-        """The connection with the test's transaction, or None. Django's doesn't count."""
+        """Return the connection on which the test has its own transaction, or None.
+
+        Django's connection is never returned. `django_transactions` deals with Django's tests.
+        """
         if self._connection is not None and not getattr(self._connection, "closed", False):
             return self._connection
         bind = getattr(self._source(), "bind", None)
         return bind if is_connection(bind) else None
 
     def differs_from(self, url: Any) -> bool:
-        """Whether it is SQLAlchemy's, and an engine's `url` names another database."""
+        """Return whether the service uses a SQLAlchemy engine for another database than `url`."""
         source = self._source()
         if not isinstance(source, AlchemySource) or self.test_connection() is not None:
             return False
@@ -110,7 +118,7 @@ class InlineDatabase:
         return sources.source_of(self.where) if sources.is_orm(self.where) else None
 
     def _borrow(self, connection: Any) -> BorrowedConnection:
-        """Prepare the test's connection, whose engine may not be the service's."""
+        """Wrap the test's connection for the service, which may be set up with another engine."""
         if failures.library(connection) != "sqlalchemy":
             is_async = isinstance(driver_of(connection), AsyncDriver)
             return BorrowedConnection(connection, is_async=is_async)
@@ -182,7 +190,10 @@ class InlineDatabase:
 
     @contextmanager
     def calling(self, *, at_start: bool = False) -> Iterator[Any]:
-        """The `db` of a plain function. Commit hooks run at the end of the block."""
+        """Open a transaction for a plain handler or `on_start` function, and yield its `db`.
+
+        Commit hooks run at the end of the block.
+        """
         real = self.real()
         if (connection := self.test_connection()) is not None:
             with self._in_test(connection, encloses=True) as db:
@@ -206,7 +217,8 @@ class InlineDatabase:
                 ):
                     yield db
                 borrowed.committed()
-        elif isinstance(real, SqliteFileDatabase) and not at_start:  # `alone` would let it commit
+        elif isinstance(real, SqliteFileDatabase) and not at_start:
+            # With `alone=True`, the handler would be able to commit by itself.
             with real.transaction() as db, self._enclosing(db):
                 yield db
         else:
@@ -215,7 +227,7 @@ class InlineDatabase:
 
     @asynccontextmanager
     async def calling_async(self) -> AsyncIterator[Any]:
-        """The `db` of an async function."""
+        """Open a transaction for an async handler or `on_start` function, and yield its `db`."""
         if (connection := self.test_connection()) is not None:
             async with self._in_test_async(connection, encloses=True) as db:
                 yield db
@@ -248,10 +260,10 @@ class InlineDatabase:
 
 @contextmanager
 def _savepoint(connection: Any) -> Iterator[None]:
-    """A savepoint on SQLAlchemy's connection, which the block must not end."""
+    """Run the block in a savepoint, and refuse its attempts to commit, roll back or close."""
     if not connection.in_transaction():
         connection.begin()
-    if connection.dialect.name == "sqlite":  # or the end of the savepoint would commit
+    if connection.dialect.name == "sqlite":  # without a BEGIN, releasing the savepoint would commit
         if connection.dialect.is_async:
             begin_on_aiosqlite(connection)
         else:
@@ -273,8 +285,8 @@ def _savepoint(connection: Any) -> Iterator[None]:
 def _allowing_readers(connection: Any) -> Iterator[None]:
     """Let a handler read in a second session, although a database in memory has one connection.
 
-    The guard would refuse the rollback that ends that session, and the pool would then close the
-    connection, and with it the database.
+    SQLAlchemy ends that session with a rollback, which the service refuses inside a handler. The
+    pool would then close the connection, and the database would be lost.
     """
     raw = sources.sqlite_connection(connection)
     roll_back = connection.dialect.do_rollback
@@ -286,7 +298,7 @@ def _allowing_readers(connection: Any) -> Iterator[None]:
     def restore(*_: object) -> None:
         connection.dialect.do_rollback = roll_back
 
-    # The handler's own rollback must reach the guard.
+    # A rollback by the handler itself must still be noticed and refused.
     import_module("sqlalchemy.event").listen(connection, "rollback", restore)
     connection.dialect.do_rollback = unless_shared
     try:
@@ -297,7 +309,7 @@ def _allowing_readers(connection: Any) -> Iterator[None]:
 
 @contextmanager
 def _running_commit_hooks(connection: Any) -> Iterator[None]:
-    """Run the block's `on_commit` hooks, for which a test's transaction would wait forever."""
+    """Run Django's `on_commit` hooks after the block, since a test's transaction never commits."""
     if not connection.in_atomic_block:
         yield
         return

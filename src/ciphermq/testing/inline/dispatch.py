@@ -32,11 +32,11 @@ class _InlineDelivery(NamedTuple):
     service: InlineService
     handler: HandlerDefinition
     depth: int = 0
-    """How many handlers of this run have led to it."""
+    """The length of the chain of handler calls in this run that led to this message."""
 
     @property
     def key(self) -> Hashable:
-        """Equal for deliveries that wait for each other."""
+        """The ordering key. Deliveries with equal keys are handled one by one, in sending order."""
         send = self.send
         if send.order_key is None:
             return self.copy
@@ -44,7 +44,7 @@ class _InlineDelivery(NamedTuple):
 
     @property
     def has_ended(self) -> bool:
-        """Whether the next delivery of its key may follow."""
+        """Whether this delivery is over, so that the next with the same ordering key may start."""
         outcome = self.copy.outcome
         return outcome is not None and not (outcome == "rejected" and self.send.holds_key)
 
@@ -70,7 +70,7 @@ class InlineDispatcher:
         self._numbers = count()
         self._by_key: dict[Hashable, deque[_InlineDelivery]] = {}
         self._next: list[tuple[int, int, _InlineDelivery]] = []
-        """A heap of each key's first delivery, by the time at which it is due."""
+        """A heap of the first delivery of each ordering key, sorted by due time."""
 
     async def deliver(
         self,
@@ -111,7 +111,9 @@ class InlineDispatcher:
             raise arguments.wrong("advance", "from 0 seconds to 100 years", advance)
         queues = self._queues
         last_offset_ms = queues.offset_ms + round(seconds * 1000)
-        self._take_new(0)  # an uncommitted send may have a lock for which `on_start` would wait
+        # Report uncommitted sends first. Their transaction may hold a database lock for which
+        # `on_start` would wait.
+        self._take_new(0)
         for service in self._services:
             await service.start(blocks=self._blocks)
         self._take_new(0)
@@ -172,7 +174,9 @@ class InlineDispatcher:
         return [each for each in found.values() if not each.has_ended]
 
     def _schedule(self, delivery: _InlineDelivery) -> None:
-        if delivery.copy.outcome is None:  # otherwise it only holds its key
+        # A delivery that has an outcome here was rejected. It is not delivered again, but it blocks
+        # the later messages with its ordering key.
+        if delivery.copy.outcome is None:
             heapq.heappush(self._next, (delivery.copy.due_ms, next(self._numbers), delivery))
 
     async def _handle(self, delivery: _InlineDelivery) -> None:
@@ -200,7 +204,7 @@ class InlineDispatcher:
             raise AssertionError(f"{about} is nacked")
 
     def _refusal(self, delivery: _InlineDelivery) -> Settlement | None:
-        """What a receiver decides before it decrypts."""
+        """Return the rejection that a real receiver would make before decrypting, or None."""
         sent = delivery.send.sent
         name = delivery.service.name
         if name not in sent.to and not any("/" in each for each in sent.to):

@@ -1,4 +1,4 @@
-"""Tells the application's transactions from the one in which a Django test runs.
+"""Distinguishes the application's transactions from the one in which a Django test runs.
 
 A `TestCase` wraps each test in `atomic` blocks that it rolls back. Production has no such blocks,
 so they must neither make a send legal nor keep it from counting as committed.
@@ -36,7 +36,7 @@ _adopted_blocks: Final[WeakSet[Any]] = WeakSet()
 
 
 def adopt_open_blocks() -> None:
-    """Count the `atomic` blocks that are open in this thread as the test's, like a TestCase's."""
+    """Treat this thread's open `atomic` blocks as the test's own, not as the application's."""
     for connection in django_connections.of_this_thread():
         _adopted_blocks.update(getattr(connection, "atomic_blocks", ()))
 
@@ -97,7 +97,9 @@ def _callers() -> Iterator[FrameType]:
     """Yield the frames that have led to this call, up to the test runner."""
     for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: SLF001 - it is documented
         module = frame.f_globals.get("__name__")
-        if module in ("unittest.suite", "_pytest.runner"):  # `test` is a command too
+        # Stop at the test runner. Above it may be `manage.py test`, which would make every test
+        # look like code inside a management command.
+        if module in ("unittest.suite", "_pytest.runner"):
             return
         yield frame
         # Under `AsyncClient`, `sync_to_async` calls the view, so the view's callers are not on

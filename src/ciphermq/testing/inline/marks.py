@@ -1,7 +1,9 @@
 """Finds out whether a send was committed or rolled back.
 
-A message stays in memory, where no relay reads. Its transaction gets a mark, and the database says
-what has become of that. So every way to roll back counts, also a savepoint in plain SQL.
+An `InlineBroker` keeps messages in memory, not in the Outbox's tables, so a rollback doesn't remove
+them. Each send therefore leaves a mark in its transaction: a row in SQLite, or a subtransaction id
+in PostgreSQL. The database later reveals whether that mark was committed. This detects every kind
+of rollback, even to a savepoint in plain SQL.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from typing import Self
 
 
 class CommitStatus(enum.Enum):
-    """The values are PostgreSQL's."""
+    """The status of a transaction. The values are those of PostgreSQL's `txid_status`."""
 
     OPEN = "in progress"
     COMMITTED = "committed"
@@ -21,20 +23,20 @@ class CommitStatus(enum.Enum):
 
 
 class SendMark:
-    """What is known of one send's transaction. `refresh` updates it."""
+    """Tracks whether the transaction of one send has committed. `refresh` updates `status`."""
 
     def __init__(self, status: CommitStatus = CommitStatus.OPEN) -> None:
         self.status = status
         self.place: object = id(self)
-        """Equal for marks that one query can read."""
+        """Identifies the database to ask. Marks with equal `place` are read with one query."""
 
     def read(self, marks: Sequence[Self]) -> list[CommitStatus]:
-        """The present status of these marks, which have this one's `place`."""
+        """Return the status of each mark's transaction. All `marks` share this mark's `place`."""
         return [each.status for each in marks]
 
 
 def refresh(marks: Iterable[SendMark]) -> None:
-    """Ask for the status of those that were open."""
+    """Update each mark whose transaction was still open, by asking its database."""
     by_place: defaultdict[object, list[SendMark]] = defaultdict(list)
     for mark in marks:
         if mark.status is CommitStatus.OPEN:

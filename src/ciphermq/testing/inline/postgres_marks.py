@@ -1,7 +1,8 @@
-"""The mark of a send in PostgreSQL: the id of the innermost savepoint's subtransaction.
+"""Tracks whether a send in PostgreSQL has committed, by the id of its innermost subtransaction.
 
-Any connection can ask for its status. A table would not do: two open transactions can't both create
-it, and only the sender's connection, which may be asynchronous, would see uncommitted rows.
+Any connection can ask for the status of that id. A row in a table would not do: two open
+transactions can't both create it, and only the sender's connection, which may be asynchronous,
+would see uncommitted rows.
 """
 
 from __future__ import annotations
@@ -22,11 +23,15 @@ from ciphermq.testing.inline.marks import CommitStatus, SendMark
 
 _IDLE: Final = 0
 _IN_TRANSACTION: Final = 2
-"""libpq's statuses of a connection. A failed transaction has another."""
+"""libpq's transaction statuses in which a connection can run a query."""
 
 
 def subtransaction_id() -> Operation[int]:
-    """Only a written row shows that id. A large object is a row that needs no table or right."""
+    """Return the id of the current subtransaction.
+
+    PostgreSQL shows that id only in a row that the subtransaction has written. So this creates and
+    deletes a large object, which needs no table and no privilege.
+    """
     ((created,),) = yield Sql("SELECT lo_create(0)::bigint")
     ((short, outermost, _),) = yield Sql(
         "SELECT xmin::text::bigint, txid_current(), lo_unlink(oid) FROM pg_largeobject_metadata"
@@ -37,7 +42,10 @@ def subtransaction_id() -> Operation[int]:
 
 
 class PostgresMark(SendMark):
-    """`xid` is the result of `subtransaction_id` on the driver's `connection`."""
+    """Tracks a send's subtransaction.
+
+    `xid` is the result of `subtransaction_id` on the driver's `connection`.
+    """
 
     def __init__(self, connection: Any, xid: int) -> None:
         super().__init__()
@@ -57,7 +65,11 @@ class PostgresMark(SendMark):
         return [CommitStatus(each) for each in answer.split(",")]
 
     def _ask_sender(self, query: str) -> str | None:
-        """Saves a login. This must begin no transaction: the connection may be in its pool."""
+        """Run `query` on the sender's connection, or return None if that can't be done.
+
+        This saves opening a connection. It must not begin a transaction, because the connection may
+        be back in its pool.
+        """
         used = self._connection()
         if self._library == "psycopg" and isinstance(used, import_module("psycopg").Connection):
             with used.lock:
@@ -73,7 +85,10 @@ class PostgresMark(SendMark):
         return None
 
     def _ask_anew(self, query: str) -> str:
-        """No connection is kept: it would keep a fixture from dropping its database."""
+        """Run `query` on a new connection, and close that connection.
+
+        An open connection would keep a fixture from dropping its database.
+        """
         if self._library == "asyncpg":
             with ThreadPoolExecutor(1) as thread:  # the caller may be blocking its own event loop
                 return thread.submit(asyncio.run, self._ask_asyncpg(query)).result()
@@ -92,7 +107,10 @@ class PostgresMark(SendMark):
 
 
 def _address_of(connection: Any) -> dict[str, Any]:
-    """Arguments of its driver's `connect`. A test's database may not be the service's."""
+    """Return the arguments with which the driver's `connect` reaches the same database.
+
+    The service's settings won't do, because a test may send in another database.
+    """
     library = failures.library(connection)
     if library == "asyncpg":
         address, login, tls = private_attributes.asyncpg_login(connection)

@@ -28,7 +28,7 @@ class QueuedCopy:
 
 
 class RecordedSend:
-    """Making one checks and encodes as an Outbox does."""
+    """A message that a service has sent. The constructor checks and encodes it like an Outbox."""
 
     def __init__(
         self, sender: str, message: OutgoingMessage, options: SendOptions, offset_ms: int
@@ -46,17 +46,23 @@ class RecordedSend:
         self.copies = {queue: QueuedCopy(self.due_ms) for queue in named}
         self.mark = SendMark(CommitStatus.COMMITTED)
         self.is_in_test_transaction = False
-        """Whether it was sent inside the transaction that a test rolls back at its end."""
+        """Whether the message was sent inside the transaction that a test rolls back at its end."""
         self.is_block_open: Callable[[], bool] = lambda: False
-        """Whether it waits for the end of a block that would be a transaction in production."""
+        """Returns whether the application's block around the send is still open.
+
+        That block is a savepoint in the test, but would be a transaction in production.
+        """
 
     def queue_of(self, receiver: str) -> str:
-        """The queue in which a receiver gets it, unless it goes through an exchange."""
+        """Return the queue in which `receiver` gets the message, if no exchange routes it."""
         sent = self.sent
         return ids.topic_queue(receiver, sent.topic) if sent.topic else sent.queue or receiver
 
     def copy_for(self, handler: HandlerDefinition) -> QueuedCopy | None:
-        """Its copy in the handler's queue. Each exchange routes as a topic exchange does."""
+        """Return the message's copy in the handler's queue, or None if it isn't routed there.
+
+        Every exchange is treated as a topic exchange.
+        """
         if handler.binding is not None and handler.queue not in self.copies:
             exchange, key = handler.routes[-1]
             sent = self.sent
@@ -65,7 +71,7 @@ class RecordedSend:
         return self.copies.get(handler.queue)
 
     def state(self) -> MessageState:
-        """What an Outbox would know, without signed receipts."""
+        """Return the message's state as an Outbox would report it, but without signed receipts."""
         sent = self.sent
         marks.refresh([self.mark])
         if not (sent.to and self.has_receipts and self.is_committed):
@@ -79,14 +85,18 @@ class RecordedSend:
 
     @property
     def is_committed(self) -> bool:
-        """Whether it is committed, as far as the test lets anything be."""
+        """Whether the send counts as committed.
+
+        A test's own transaction never commits. So a send inside it counts as soon as the
+        application's block around the send has ended.
+        """
         if self.mark.status is CommitStatus.OPEN:
             return self.is_in_test_transaction and not self.is_block_open()
         return self.mark.status is CommitStatus.COMMITTED
 
 
 class InlineQueues:
-    """Any thread may add to `sends`."""
+    """The messages and the clock of one `InlineBroker`. Any thread may add to `sends`."""
 
     def __init__(self) -> None:
         self.sends: list[RecordedSend] = []
@@ -99,7 +109,7 @@ class InlineQueues:
         return clock.now_ms() + self.offset_ms
 
     def add(self, send: RecordedSend) -> str:
-        """Record a send that has its mark, and return its id."""
+        """Record a send whose `mark` attribute has been set, and return the message's id."""
         self.sends.append(send)
         self.by_id[send.sent.id] = send
         return send.sent.id

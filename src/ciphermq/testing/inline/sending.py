@@ -1,6 +1,7 @@
-"""Checks the `db` of a send as an Outbox does, and marks its transaction.
+"""Checks the `db` of a send as an Outbox does, and tracks whether its transaction commits.
 
-The kind of database is that of `db`: a test may give its routes another than the service's.
+The kind of database is taken from `db`, not from the service. A test may give the application's web
+routes another database than the service has.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ _POSTGRES = _WithoutTables()
 
 
 def mark(db: Any) -> SendMark:
-    """Mark the open transaction of a blocking `db`. Raises `UsageError` without one."""
+    """Return a `SendMark` that tracks whether the open transaction of a blocking `db` commits.
+
+    Raises `UsageError` if no transaction is open.
+    """
     if is_django(db):
         return _mark_in_django(db)
     connection = failures.unwrapped(orm_connection(db))
@@ -43,7 +47,7 @@ def mark(db: Any) -> SendMark:
         return _mark_in_sqlite(connection)
     if hasattr(connection, "exec_driver_sql") and connection.dialect.name == "sqlite":
         raw = sqlite_connection(connection)
-        if not connection.in_transaction():  # or its `commit` would do nothing
+        if not connection.in_transaction():  # otherwise SQLAlchemy's `commit` would do nothing
             connection.begin()
         return _mark_in_sqlite(raw, connection.get_transaction())
     return _mark_in_postgres(connection)
@@ -64,12 +68,12 @@ async def mark_async(db: Any) -> SendMark:
 
 
 def is_django(db: object) -> bool:
-    """Whether it is Django's connection."""
+    """Return whether `db` is a Django connection."""
     return failures.library(db) == "django" and hasattr(db, "in_atomic_block")
 
 
 def session_of(db: Any) -> Any:
-    """The blocking session of SQLAlchemy for which `db` stands, or None."""
+    """Return the blocking SQLAlchemy session behind `db`, or None if `db` is not a session."""
     if failures.library(db) != "sqlalchemy" or not hasattr(db, "get_bind"):
         return None
     session = db() if hasattr(db, "registry") else db  # a `scoped_session`
@@ -77,7 +81,7 @@ def session_of(db: Any) -> Any:
 
 
 def bound_connection(db: Any) -> Any:
-    """The connection to which a test has bound this session of SQLAlchemy, or None."""
+    """Return the connection to which a test has bound the SQLAlchemy session `db`, or None."""
     if (session := session_of(db)) is None:
         return None
     bind = db.bind
@@ -89,7 +93,10 @@ def bound_connection(db: Any) -> Any:
 
 
 def is_on(db: Any, test_connection: object) -> bool:
-    """Whether `db`, which is no bound session, uses the connection of the test's transaction."""
+    """Return whether `db` uses the connection of the test's transaction.
+
+    `db` must not be a session that the test has bound to a connection.
+    """
     if test_connection is None:
         return False
     if (session := session_of(db)) is not None:
@@ -103,7 +110,7 @@ def _is_services(session: object) -> bool:
 
 
 def engine_url(db: Any) -> Any:
-    """The URL of the engine under SQLAlchemy's bound session or connection, or None."""
+    """Return the URL of the engine behind a SQLAlchemy session or connection, or None."""
     if failures.library(db) != "sqlalchemy":
         return None
     return getattr(getattr(db, "bind", None) or getattr(db, "engine", None), "url", None)
@@ -127,7 +134,7 @@ def _mark_in_django(db: Any) -> SendMark:
         raise _autocommit(f"send inside `with transaction.atomic():`{setting}")
     if db.vendor == "sqlite":
         return _mark_in_sqlite(sqlite_connection(db))
-    counted = db.queries_log  # by `assertNumQueries`
+    counted = db.queries_log  # hide our queries from the test's `assertNumQueries`
     db.queries_log = deque()
     try:
         return _mark_in_postgres(db)

@@ -20,7 +20,7 @@ class SentMessage:
         payload: The encoded payload.
         headers: The application's headers.
         content_type: The payload's media type, or None.
-        queue: The named queue that it goes to; None for inboxes, topics and exchanges.
+        queue: The named queue that the message goes to; None for inboxes, topics and exchanges.
         exchange: The exchange that it goes through, or empty text.
         routing_key: Its routing key in that exchange.
         key: The `key` that orders it, or None.

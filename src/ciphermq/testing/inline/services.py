@@ -1,4 +1,4 @@
-"""What an open `InlineBroker` keeps, and its stand-in for each service."""
+"""The state of an open `InlineBroker`, and the stand-ins that take over each service's work."""
 
 from __future__ import annotations
 
@@ -44,17 +44,27 @@ class _Lifespan(NamedTuple):
 
 
 _lifespans: Final[dict[Service, _Lifespan]] = {}
-"""Of all brokers: a module's `TestClient` outlasts the brokers of its tests."""
+"""The services whose `lifespan` is open.
+
+All brokers share this dict, because a test module's `TestClient` outlives the brokers of the single
+tests.
+"""
 
 
 def finish(work: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine whose calls all block. Django's ORM would refuse an event loop."""
+    """Run a coroutine that never suspends, without an event loop.
+
+    Django's ORM would refuse to work inside an event loop.
+    """
     with suppress(StopIteration):
         work.send(None)
 
 
 class InlineServices:
-    """From its making until `close`, services ask it for their stand-ins."""
+    """The state of one open `InlineBroker`.
+
+    Until `close`, each `Service` hands its work to the `InlineService` that `of` returns for it.
+    """
 
     def __init__(self) -> None:
         self.queues = InlineQueues()
@@ -66,12 +76,17 @@ class InlineServices:
         stand_in.brokers.append(self)
 
     def close(self) -> None:
-        """Let the broker around this one count again, and drop this one's table of marks."""
+        """Give services back to the enclosing broker, if any, and drop this broker's
+        `MarkTable`.
+        """
         stand_in.brokers.remove(self)
         self._mark_table.drop()
 
     def of(self, service: Service) -> InlineService:
-        """The service's stand-in. It inherits the `use` of the broker around this one."""
+        """Return the `InlineService` that works in place of `service`.
+
+        It inherits the database that the test gave to `use` on an enclosing `InlineBroker`.
+        """
         if not isinstance(cast("object", service), Service):
             raise arguments.wrong("service", "a `ciphermq.Service`", service)
         if service not in self._services:
@@ -94,7 +109,7 @@ class InlineServices:
 
 
 class InlineService:
-    """One service's `StandIn`."""
+    """Sends and runs in place of one `Service` while an `InlineBroker` is open. See `StandIn`."""
 
     def __init__(self, service: Service, queues: InlineQueues, used: InlineDatabase | None) -> None:
         self.name = service.name
@@ -111,7 +126,7 @@ class InlineService:
 
     @property
     def database(self) -> InlineDatabase:
-        """The database that the test has chosen, or else the application."""
+        """The database that the test gave to `use`, or else the application's own database."""
         lifespan = _lifespans.get(self._service)
         return self.used or (self._own if lifespan is None else lifespan.database)
 
@@ -127,7 +142,10 @@ class InlineService:
     # --- sending --------------------------------------------------------------------------------
 
     def transaction(self) -> ServiceTransaction:
-        """See `Service.transaction`. Without an ORM, its tables may come from `on_start`."""
+        """See `Service.transaction`.
+
+        Without an ORM, the `on_start` functions run first, because they may create the tables.
+        """
         database = self.database
         return ServiceTransaction(database) if is_orm(database.where) else _AfterStart(self)
 
@@ -222,7 +240,9 @@ class InlineService:
                     await function(db)
 
         self._service._check_functions(database.real())
-        self._started_on = database.real()  # first, since a function may call `transaction`
+        # Set this first. An `on_start` function may call `transaction`, which would start the
+        # service again.
+        self._started_on = database.real()
         try:
             for it in self._service._on_start:
                 await self.call(it, partial(plain, it), partial(asynchronous, it), blocks=blocks)
@@ -238,7 +258,10 @@ class InlineService:
         *,
         blocks: bool,
     ) -> None:
-        """Make the kind of call that suits `function`. If it `blocks`, it never suspends."""
+        """Call `plain` or `asynchronous`, depending on whether `function` is async.
+
+        With `blocks`, this coroutine never suspends, so it can run without an event loop.
+        """
         check = self.database.real().check_function
         if not handlers.starts_async(function, check):
             plain = partial(CallContext(self.database).run, plain)

@@ -1,4 +1,7 @@
-"""Follows a session inside a test's transaction, where no database shows a forgotten commit."""
+"""Notices when the application forgets to commit a SQLAlchemy session inside a test's transaction.
+
+The database can't show that mistake, because the test's transaction never commits anyway.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ _UNCOMMITTED: Final = "ciphermq_inline_uncommitted"
 
 
 def require_commit(db: Any, send: RecordedSend) -> None:
-    """Let `send` count only after the `commit` of `db`, a session that is bound to a connection."""
+    """Count `send` as committed only after `db.commit()`.
+
+    `db` is a session that is bound to the test's connection.
+    """
     session = session_of(db)
     if _commits_otherwise(db) or _commits_otherwise(session):
         return
@@ -27,11 +33,12 @@ def require_commit(db: Any, send: RecordedSend) -> None:
 
 
 def _commits_otherwise(session: object) -> bool:
-    """Whether a service's block commits for it, or the test has replaced its `commit`."""
+    """Return whether a service commits the session, or the test has replaced its `commit`."""
     replaced = getattr(session, "__dict__", {})
     if "get_bind" in replaced:
         return True
-    # A block that has ended leaves the session's own method as an attribute.
+    # After a service's transaction, the original `commit` remains as an instance attribute. That
+    # doesn't count as replaced.
     own_commit = getattr(type(session), "commit", None)
     return "commit" in replaced and getattr(replaced["commit"], "__func__", None) is not own_commit
 
@@ -49,7 +56,8 @@ def _committed(session: Any) -> None:
 
 
 def _ended(session: Any, transaction: Any) -> None:
-    # A service's block calls `after_commit` only after this event.
+    # If a service commits the session, `after_commit` fires only after this event. So the end of
+    # such a session's transaction is not taken for a rollback.
     if transaction.parent is None and not _commits_otherwise(session):
         for send in _take(session):
             send.mark.status = CommitStatus.ROLLED_BACK

@@ -1,5 +1,8 @@
-"""The mark of a send in SQLite: a row with a random id, in a table that lasts as long as the
-`InlineBroker`."""
+"""Tracks whether a send in SQLite has committed.
+
+The send's transaction inserts a mark: a row with a random id, in a table that lasts as long as the
+`InlineBroker`. A rollback removes that row.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,9 @@ _DATABASES: Final = "PRAGMA database_list"
 
 
 class MarkTable:
-    """One broker's table of marks, in each database in which a service has sent.
+    """One broker's table of marks, which are rows that show whether a send has committed.
+
+    The table is created in each database in which a service sends.
 
     Each broker has its own table, because brokers can be nested, and processes can share a file.
     """
@@ -30,7 +35,7 @@ class MarkTable:
     def __init__(self) -> None:
         self.name = f"ciphermq_inline_marks_{secrets.token_hex(4)}"
         self._newest: dict[object, SqliteMark] = {}
-        """The newest mark of each connection."""
+        """For each connection, the `SqliteMark` of its latest send."""
         self._files: set[str] = set()
         _open_tables.append(self)
 
@@ -73,14 +78,16 @@ def _drop_from_files() -> None:
 
 @atexit.register
 def _drop_all() -> None:
-    """A module of tests may start a broker and never stop it."""
+    """Drop the remaining tables at exit, because a test module may never stop its broker."""
     while _open_tables:
         _open_tables[-1].drop()
     _drop_from_files()
 
 
 class SqliteMark(SendMark):
-    """A mark on a connection of sqlite3 or aiosqlite, which `write` or `write_async` stores.
+    """A row that shows whether a send on a sqlite3 or aiosqlite connection has committed.
+
+    `write` or `write_async` inserts the row in the send's transaction.
 
     `transaction` is SQLAlchemy's transaction on that connection, if there is one.
     """
@@ -122,11 +129,15 @@ class SqliteMark(SendMark):
         return [each.read_row() for each in marks]
 
     def read_row(self) -> CommitStatus:
-        """Only the sender's connection sees an uncommitted row, or a database in memory."""
+        """Look for the row, and return the status of the transaction that inserted it.
+
+        The sender's connection is asked first, because no other connection sees an uncommitted row
+        or a database in memory.
+        """
         try:
             if not self._is_in(self.connection):
                 return CommitStatus.ROLLED_BACK
-        except sqlite3.ProgrammingError:  # it is closed, or belongs to another thread
+        except sqlite3.ProgrammingError:  # the connection is closed, or another thread's
             if not self.file:
                 raise AssertionError(
                     "a message was sent in a SQLite database in memory whose connection is closed "
@@ -182,6 +193,7 @@ def _rows(connection: Any, statement: str) -> list[Any]:
         except ValueError as error:
             raise sqlite3.ProgrammingError("aiosqlite's connection is closed") from error
 
-    # aiosqlite answers in any event loop, and the caller may be blocking its own.
+    # This call may be blocking the caller's event loop. An aiosqlite connection works from any
+    # event loop, so run the statement in a new loop in another thread.
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, ask()).result()
