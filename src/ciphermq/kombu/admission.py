@@ -42,7 +42,7 @@ _log = get_logger("client.kombu")
 
 
 class AdmittedMessage(NamedTuple):
-    """A message that has passed all checks, with its decoded head."""
+    """A message that has passed all checks, with its decoded Kombu headers and properties."""
 
     message: Message
     head: dict[str, Any]
@@ -102,7 +102,9 @@ class MessageAdmission:
         return accepted
 
     def accept(self, message: Message) -> AdmittedMessage | None:
-        """Return the message with its decoded head, or reject the message and return None."""
+        """Return the message with its Kombu headers and properties, or reject it and return
+        None.
+        """
         if not self._is_sender(message.sender):
             reason = _SENDER
         else:
@@ -148,8 +150,8 @@ class MessageAdmission:
         if self._is_declared(route):
             return True
         # 3. A matching prefix can mislead: "shop" is also the start of "shop.eu", and the empty
-        # prefix matches everything. The head has the route as the sender named it, without the
-        # sender's prefix, so require that it equals the route without our prefix.
+        # prefix matches everything. The Kombu properties have the route as the sender named it,
+        # without the sender's prefix, so require that it equals the route without our prefix.
         named = head["properties"].get("delivery_info") or {}
         if (named.get("exchange", route[0]), named.get("routing_key", route[1])) != route:
             return False

@@ -42,9 +42,9 @@ def queue_properties(
         ttl_ms = _number(left, "x-message-ttl")
         if not ttl_ms:
             warn_ignored(queue, "x-message-ttl", "a message is always queued, so 0 is not possible")
-        # Celery's queues for events and commands get no TTL. Expired messages become dead letters,
-        # so a killed monitor would leave thousands of them. These messages are deleted with their
-        # queue instead.
+        # Ignore the TTL of Celery's queues for events and commands, because expired messages become
+        # dead letters. If a reader of events, such as Flower, were killed, thousands of dead
+        # letters would pile up. The messages are deleted with their queue instead.
         elif not (
             short_lived and (celery_hooks.is_events(queue) or celery_hooks.is_control(queue))
         ):

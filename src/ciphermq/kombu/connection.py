@@ -35,7 +35,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True):
     identity: str | None = None
     """The `identity` argument of `ciphermq.connect`."""
     to: tuple[str, ...] = ()
-    """The clients that can read the sent messages. If empty, only this identity can."""
+    """The clients that can decrypt the sent messages. If empty, only this identity can."""
     senders: tuple[str, ...] = ()
     """The clients whose messages are accepted. If empty, these are this identity and the clients in
     `to`."""

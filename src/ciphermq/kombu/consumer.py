@@ -33,8 +33,8 @@ _Key = tuple[str | None, str]
 
 
 def _key(message: Message) -> _Key:
-    # The key includes the sender, because senders choose their own ids. Otherwise one sender's
-    # message could take the place of another sender's.
+    # A message is identified by its sender as well as its id, because senders choose their own ids.
+    # Otherwise one sender's message could take the place of another sender's.
     return message.sender, message.id
 
 
@@ -68,10 +68,13 @@ class QueueConsumer:
         self._admission = admission
         self._prefetch = prefetch
         self._held: dict[_Key, Message] = {}
-        """The latest delivery of each message that is not settled."""
+        """The latest delivery of each message that is not yet settled (acked, rejected or
+        requeued).
+        """
         self._acked: OrderedDict[_Key, None] = OrderedDict()
-        # A source grants credit in steps whose size comes from its initial prefetch. So start with
-        # `credit_step`, and then set the prefetch to 0 until the channel grants credit.
+        # Credit is the number of messages that the broker may deliver. The subscription grants it
+        # in steps whose size comes from the initial prefetch. So start with `credit_step`, and then
+        # set the prefetch to 0 until the channel grants credit.
         self._source = client.source(queue, prefetch=credit_step, **admission.client_options)
         self._source.feed.set_prefetch(0)
         self._steps = ReceiveLoop(
@@ -88,8 +91,8 @@ class QueueConsumer:
             while self._held or not self.cancelled:
                 if messages := list(iter(self._steps.buffer.next_message, None)):
                     self._receive(messages)
-                # A task may run or wait for longer than the ack timeout. So each step also renews
-                # that timeout.
+                # A task may run or wait for longer than the ack timeout. So each step of the
+                # receive loop also renews that timeout.
                 elif (step := self._steps.next_step(None, self._source.renewal)) is not None:
                     await step
             await self._steps.close()
@@ -128,10 +131,11 @@ class QueueConsumer:
         message = self._held.pop(key, None)
         if message is None:
             return
-        # Lower the prefetch before settling. Otherwise the source would give the freed credit back
-        # to this queue, even if it is another queue's turn.
+        # Lower the prefetch before settling. Otherwise the subscription would give the freed credit
+        # back to this queue, even if it is another queue's turn.
         self._source.feed.set_prefetch(self.unacked + self.credit)
-        # Send the receipt before settling, so that the ack can wait for the receipt.
+        # A receipt tells the sender's Outbox that the message was handled. Start it before the ack,
+        # so that the client can hold the ack back until the receipt is sent.
         if answer in (Message.ack, Message.reject):
             self._receipt(message, rejected=answer is Message.reject)
         answer(message)

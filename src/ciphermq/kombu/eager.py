@@ -25,9 +25,10 @@ def atomic(connection: Any) -> Any:
 
 
 def begin_as_a_call_would(connection: Any) -> None:
-    """Begin a transaction on `connection`, as a non-eager call would by adding to the Outbox.
+    """Begin a transaction on `connection`, as adding the task to the Outbox would have done.
 
-    The caller then commits or rolls back the eager task's work, as it would a real call.
+    With `task_always_eager` the task runs at once instead of being added. Its caller can still
+    commit or roll back, and that then applies to the task's work.
     """
     if (session := _of_sqlalchemy(connection)) is not None:
         if not session.in_transaction():

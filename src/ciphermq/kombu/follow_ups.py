@@ -24,10 +24,10 @@ _LINKS: Final = ("chain", "chord", "link", "link_error")
 
 
 def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
-    """Return which kind of follow-up of the `running` task the task `name` is.
+    """Classify the task `name`, which is being sent with `options` while the task `running` runs.
 
-    Return None if it is no follow-up, because the application itself has called it, in the running
-    task's body or in a hook. `options` are the options that it is sent with.
+    Return its kind if Celery sends it as a follow-up of `running`, such as a chain's next step.
+    Return None if the application itself has called it, in the running task's body or in a hook.
     """
     if running is None or running.request.is_eager:
         return None
@@ -66,7 +66,7 @@ signals.task_prerun.connect(_note_next_step)
 
 
 def linked(options: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
-    """Yield every signature that can follow, directly or not, a task sent with `options`."""
+    """Yield the Celery signature of every task that may run after a task sent with `options`."""
     waiting, seen = [options], set()
     while waiting:
         following = waiting.pop()
@@ -113,5 +113,8 @@ def send_successors(task: Any, result: object) -> None:
 
 
 def forget_successors(request: Any) -> None:
-    """Clear the request's successors, so that Celery doesn't resend what `send_successors` sent."""
+    """Clear the request's callbacks, chain and chord, which `send_successors` has already sent.
+
+    Otherwise Celery would send them again.
+    """
     request.callbacks = request.chain = request.chord = None

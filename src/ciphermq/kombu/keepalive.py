@@ -1,8 +1,9 @@
 """Keeps the broker from deleting short-lived queues that nobody consumes from yet.
 
 The broker deletes a reply queue that has had no consumer for `limits.REPLY_QUEUE_UNUSED` seconds. A
-program may ask for a task's result later than that. So we keep a consumer without credit on the
-queue. Everything here except `KeepAlive.renew` runs in the client's thread.
+program may ask for a task's result later than that. So we keep a consumer on the queue that takes
+no messages, because its prefetch is 0. Everything here except `KeepAlive.renew` runs in the
+client's thread.
 """
 
 from __future__ import annotations
@@ -32,7 +33,11 @@ class _KeptQueue:
 
 
 class KeepAlive:
-    """One client's keep-alive consumers, one for each queue. Queues have the broker's names."""
+    """One client's keep-alive consumers, one for each queue.
+
+    Queues are named as at the broker, not as in Kombu. A queue's *holders* are the Kombu
+    connections that have declared it and still need it.
+    """
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -40,14 +45,19 @@ class KeepAlive:
         self._declarations = count()
 
     def share(self, queue: str, holder: object) -> bool:
-        """Add `holder` to a queue that is already kept alive. Return False if it is not."""
+        """Record that the connection `holder` needs `queue`.
+
+        Return False if it isn't kept alive.
+        """
         if self.is_consuming(queue):
             self._kept[queue].holders.add(holder)
         return self.renew(queue, holder)
 
     def renew(self, queue: str, holder: object) -> bool:
-        """Mark `queue` as just declared. Return False unless it is being kept alive
-        for `holder`."""
+        """Note that `queue` was just declared again, which makes it the most recently used.
+
+        Return False unless the queue is being kept alive for the connection `holder`.
+        """
         kept = self._kept.get(queue)
         if kept is None or kept.consumer.feed.failure is not None or holder not in kept.holders:
             return False
@@ -60,7 +70,7 @@ class KeepAlive:
         return kept is not None and kept.consumer.feed.failure is None
 
     async def keep(self, queue: str, holder: object, *, exclusive: bool) -> None:
-        """Keep a newly declared queue alive until all its holders are released."""
+        """Keep a newly declared queue alive until every connection that needs it has closed."""
         if self.share(queue, holder):
             return
         failed = self._kept.pop(queue, None)
@@ -76,12 +86,12 @@ class KeepAlive:
             await self.drop(name)
 
     async def drop(self, queue: str) -> None:
-        """Stop keeping `queue` alive, even if it still has holders."""
+        """Stop keeping `queue` alive, even if connections still need it."""
         if (kept := self._kept.pop(queue, None)) is not None:
             await kept.consumer.close()
 
     async def release(self, holder: object) -> None:
-        """Remove `holder` from all queues, and stop keeping those that have no holder left."""
+        """Forget the connection `holder`, and stop keeping alive the queues that only it needed."""
         for kept in self._kept.values():
             kept.holders.discard(holder)
         for name, kept in list(self._kept.items()):

@@ -1,8 +1,9 @@
 """Keeps a worker from acking a task with `acks_late` whose follow-up could not be sent.
 
-If sending a follow-up fails, Celery treats the error as the task's own failure. It acks the task,
-and the rest of the chain is lost. Celery has no hook between sending and acking. So importing this
-module wraps each task's tracer, the function that runs the task and then sends its follow-ups.
+A follow-up is a task that Celery sends because another has run, such as a chain's next step. If
+sending it fails, Celery treats the error as the task's own failure. It acks the task, and the rest
+of the chain is lost. Celery has no hook between sending and acking. So importing this module wraps
+each task's tracer, the function that runs the task and then sends its follow-ups.
 """
 
 from __future__ import annotations
@@ -34,17 +35,17 @@ _log = get_logger("client.kombu")
 @dataclass
 class _TaskRun:
     has_sent: bool = False
-    """Whether any of the task's follow-ups has been sent."""
+    """Whether any of the task's follow-ups, such as a callback, has been sent."""
 
 
 _run: ContextVar[_TaskRun | None] = ContextVar("ciphermq task run", default=None)
 
 
 class _FollowUpNotSent(BaseException):
-    """Raised to escape from Celery's tracer when a follow-up can't be sent.
+    """Raised when Celery can't send a task's follow-up, such as the next step of its chain.
 
-    It is a `BaseException` because the tracer would catch an `Exception` and store it as the task's
-    result.
+    It is a `BaseException` because Celery's tracer, the function that runs the task, would catch an
+    `Exception` and store it as the task's result.
     """
 
     def __init__(self, reason: str, *, requeue: bool) -> None:

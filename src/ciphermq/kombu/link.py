@@ -34,9 +34,10 @@ _log = get_logger("client.kombu")
 
 
 class BrokerLink:
-    """One Kombu connection's share of a `shared.SharedClient`.
+    """Links one Kombu connection to the client that the process's connections share.
 
-    Its coroutines run in the client's thread.
+    The link holds that connection's consumers, queues and sends. Its coroutines run in the client's
+    thread.
     """
 
     def __init__(self, settings: ConnectionSettings, connect_timeout: float | None) -> None:
@@ -50,7 +51,7 @@ class BrokerLink:
         self._fetched: set[Message] = set()
         self._events: set[asyncio.Task[None]] = set()
         self._event_failure: str | None = None
-        """Why the last event could not be sent, or None if it was sent."""
+        """Why the last Celery event or broadcast could not be sent, or None if it was sent."""
         try:
             self._shared = shared.join(self, settings, connect_timeout or limits.CONNECT_TIMEOUT)
         except WaitTimeout as error:
@@ -96,14 +97,15 @@ class BrokerLink:
         if not self.usable:
             return
         with suppress(UsageError):  # another thread has just closed the client
-            # A finaliser has called us in the client's thread, which can't wait for itself.
+            # The garbage collector may call this method in the client's own thread. That thread
+            # can't wait for itself, so there the cancellation is only started.
             if self._loop.inside:
                 self._loop.start(consumer.cancel())
             else:
                 self.run(consumer.cancel())
 
     def close(self) -> None:
-        """Wait for what is being sent, requeue unsettled messages, and leave the client."""
+        """Wait for what is being sent, requeue unsettled messages, and stop using the client."""
         if (leaving := self.close_soon()) is not None and not self._loop.inside:
             with suppress(concurrent.futures.CancelledError):  # the process is ending
                 if leaving.result():
@@ -152,9 +154,9 @@ class BrokerLink:
         name = await self.topology.find(queue)
         if name is None:
             return None
-        # Credit is granted one message at a time. With larger steps, a worker's free process would
-        # stay idle until other tasks had ended too. Results are the exception: they need no
-        # process, and a credit frame for each result would wake the broker needlessly.
+        # Ask the broker for one more message whenever one is settled. With larger steps, a worker's
+        # free process would stay idle until other tasks had ended too. Results are the exception:
+        # they need no process, and a credit frame for each result would wake the broker needlessly.
         step = limits.DEFAULT_PREFETCH if no_ack and celery_hooks.is_results(queue) else 1
         consumer = QueueConsumer(
             self.client, name, self._admission(queue), prefetch, self.wakeup, credit_step=step
@@ -187,8 +189,8 @@ class BrokerLink:
         """Settle a message from `fetch`."""
         self._fetched.discard(message)
         # Celery fetches a task's state only to look at it, and then requeues it. That is not a
-        # failed delivery attempt, and a back-off would deliver this state after a newer one. So a
-        # nack becomes a release.
+        # failed delivery attempt, and a back-off would deliver this state after a newer one. So
+        # requeue it with `release`, which counts no attempt.
         (Message.release if answer is Message.nack else answer)(message)
         self.wakeup.set()  # the message no longer counts towards its channel's prefetch limit
 

@@ -13,10 +13,10 @@ class RejectForOutage(Reject):
 
 
 class OutageRequest(Request):
-    """Celery's request class, extended to requeue a task without blame on `RejectForOutage`.
+    """Celery's request class, extended extended to handle `RejectForOutage`.
 
-    It runs in the worker's main process. It is needed because Kombu's `reject` can't carry a
-    reason.
+    Such a task is requeued without counting a delivery attempt. This class runs in the worker's
+    main process. It is needed because Kombu's `reject` can't carry a reason.
     """
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:

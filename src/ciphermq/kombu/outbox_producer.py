@@ -63,8 +63,8 @@ class OutboxProducer:
         if options.get("routing_key") == "task.sent" and isinstance(body, dict) and "type" in body:
             return
         self._published = body, options.copy()
-        # Declare nothing here. Workers declare their queues, and the relay holds the task until its
-        # queue exists.
+        # Declare nothing here. Workers declare their queues, and the Outbox keeps the task until
+        # its queue exists.
         options |= {"declare": None, "retry": False}
         Producer(self, auto_declare=False).publish(body, **options)
 

@@ -43,7 +43,7 @@ def decode_head(message: Message) -> dict[str, Any]:
 
 
 def decode_body(message: Message) -> bytes:
-    """Return the body of a message whose head has been decoded successfully."""
+    """Return the body of a message for which `decode_head` has succeeded."""
     payload = message.payload if message.file is None else message.file.read_bytes()
     return payload.partition(b"\n")[2]
 

@@ -1,10 +1,10 @@
 """One prefetch limit for all the consumers of a channel.
 
 AMQP's prefetch limit counts a channel's unacked messages from all its queues together. Our broker
-instead counts credit for each consumer, and credit can't be taken back. While the channel has
-capacity, every queue needs some credit, because any of them may get the next message. So more
-messages than the limit can arrive. A worker that is busy for an hour must not hold the excess, so
-it requeues the excess for other workers.
+instead counts credit for each consumer: how many more messages it may deliver. Credit can't be
+taken back. While the channel has capacity, every queue needs some credit, because any of them may
+get the next message. So more messages than the limit can arrive. A worker that is busy for an hour
+must not hold the excess, so it requeues the excess for other workers.
 
 To make an excess rare, free capacity is offered to one queue at a time, round-robin. The next queue
 gets an offer only if no message follows. All of this runs in the client's thread.
@@ -22,8 +22,10 @@ _OFFER_TIMEOUT: Final = 0.05
 """Seconds to wait for a message before free capacity is offered to the next queue. This is longer
 than a round trip."""
 _EXCESS_LINGER: Final = 0.25
-"""Seconds for which a channel may stay over its limit before the excess is requeued. Short tasks
-use up the excess in that time."""
+"""Seconds for which a channel may stay over its limit before the excess messages are requeued.
+
+Short tasks use up the excess in that time.
+"""
 
 
 class LimitedConsumer(Protocol):
@@ -49,7 +51,7 @@ class LimitedConsumer(Protocol):
 
 
 class ChannelPrefetch:
-    """Gives the consumers of one channel their credit."""
+    """Shares one channel's prefetch limit among its consumers, by granting them credit."""
 
     def __init__(self) -> None:
         self._limit = 0
@@ -89,8 +91,10 @@ class ChannelPrefetch:
         return self._limit - sum(consumer.unacked for consumer in self._consumers)
 
     def update(self) -> None:
-        """Grant credit, or schedule the requeue of an excess, after a message arrived or was
-        settled."""
+        """Apply the prefetch limit again, after a message has arrived or was settled.
+
+        Under the limit, this grants credit. Over it, this schedules the requeueing of the excess.
+        """
         free, loop = self._free, asyncio.get_running_loop()
         if self._offer is not None:
             self._offer.cancel()

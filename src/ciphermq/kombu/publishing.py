@@ -52,7 +52,7 @@ async def _send(
             # If an earlier attempt got no answer, the broker's refusal arrives as the `__cause__`
             # of a `ConnectionLost`.
             refusal = error.__cause__ if isinstance(error, ConnectionLost) else error
-            # For a missing exchange, the broker may raise either.
+            # For a missing exchange, the broker may raise either of these errors.
             no_exchange = isinstance(refusal, NotFound | AccessRefused)
             if no_exchange and await link.topology.declare_broadcast(exchange):
                 await _send(link, message, exchange, key, transient=transient)

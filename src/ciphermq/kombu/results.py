@@ -63,9 +63,10 @@ def register(queue: str, cancel: Callable[[], None]) -> ResultQueue | None:
 def end_if_in_background() -> None:
     """End the calling greenlet, which waits on a consumer that `claim` has cancelled.
 
-    Under gevent and eventlet, the caller is a background greenlet that Celery started for the old
-    result backend, and it would otherwise run for ever. Without greenlets this does nothing,
-    because the caller is a thread that really waits for an old result.
+    `claim` cancels a consumer when a new thread or greenlet reuses the id of its owner. Under
+    gevent and eventlet, the caller is then a background greenlet that Celery started to collect
+    that former owner's results, and it would otherwise run for ever. Without greenlets this does
+    nothing, because the caller is a thread that really waits for one of those results.
     """
     if detect_environment() != "default":
         raise sys.modules["greenlet"].GreenletExit

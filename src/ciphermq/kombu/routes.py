@@ -15,7 +15,7 @@ from ciphermq._common.patterns import matches_topic
 from ciphermq.protocol.topology import ExchangeType
 
 SHORT_LIVED: Final = "kombu.queues"
-"""The exchange through which short-lived queues are reached, in place of the default exchange."""
+"""The exchange that replaces the default exchange for exclusive and auto-delete queues."""
 
 Destination = tuple[str, str]
 """An exchange and a routing key. The exchange "" is the default exchange, whose routing keys are
@@ -23,7 +23,10 @@ queue names."""
 
 
 def without_prefix(signed: Destination, prefix: str) -> Destination | None:
-    """Return a signed route as Kombu names it, or None if the route lacks `prefix`."""
+    """Convert the exchange and routing key that a sender has signed to Kombu's names.
+
+    Return None if the route lacks the application's `prefix`.
+    """
     exchange, key = signed
     if not (exchange or key).startswith(prefix):
         return None

@@ -28,8 +28,10 @@ class SenderPool:
     async def send(
         self, destination: Destination, payload: bytes, ttl: float | None, at: datetime | None
     ) -> None:
-        """Send one message like `Sender.send`. `destination` uses the broker's names, with the
-        prefix."""
+        """Send one message like `Sender.send`.
+
+        `destination` is named as at the broker, which includes the application's prefix.
+        """
         if (sender := self._idle.pop(destination, None)) is None:
             exchange, key = destination
             sender = self._client.sender(self._to, exchange=exchange, routing_key=key)

@@ -33,8 +33,11 @@ from ciphermq.kombu.connection import ConnectionSettings
 from ciphermq.kombu.keepalive import KeepAlive
 
 _FULL: Final = limits.MAX_CONSUMERS_PER_CONNECTION // 2
-"""The number of consumers at which a client accepts no more members. The other half of the broker's
-limit is left for keep-alive consumers, and for consumers that the members start later."""
+"""The number of consumers at which no more Kombu connections may join a client.
+
+The other half of the broker's limit is left for keep-alive consumers, and for consumers that the
+client's connections start later.
+"""
 
 
 class Member(Protocol):
@@ -42,10 +45,10 @@ class Member(Protocol):
 
     @property
     def load(self) -> int:
-        """How many consumers the member has, or is expected to start."""
+        """How many consumers the Kombu connection has, or is expected to start."""
 
     async def finish(self) -> None:
-        """Wait for the member's pending sends, and requeue its unsettled messages."""
+        """Wait for the Kombu connection's pending sends, and requeue its unsettled messages."""
 
 
 class SharedClient:
@@ -73,9 +76,8 @@ class SharedClient:
         celery_hooks.at_pool_process_exit(self._at_exit)
 
     def join(self, member: Member) -> bool:
-        """Add a member, or return False if this client can't take it and another client
-        is needed."""
-        with suppress(UsageError):  # the last member has just left
+        """Let a Kombu connection share this client, or return False if it needs another client."""
+        with suppress(UsageError):  # the client's last Kombu connection has just closed
             return self.loop.run(called(self._join, member))
         return False
 
@@ -90,7 +92,7 @@ class SharedClient:
         return True
 
     async def leave(self, member: Member) -> bool:
-        """Remove a member, and close the client if it was the last. Return whether it was."""
+        """Remove a Kombu connection. If it was the last one, close the client and return True."""
         try:
             await member.finish()
         finally:
@@ -128,8 +130,8 @@ async def _connect(settings: ConnectionSettings, connect_timeout: float) -> Clie
         send_timeout=settings.timeout,
     )
     try:
-        # Messages may be sealed for this identity before it has received any, so its key must be
-        # registered now.
+        # Others may encrypt messages for this identity before it starts to consume, so its key must
+        # be registered now.
         await client.register_key()
     except BaseException as error:
         await client.close(error)
@@ -138,14 +140,17 @@ async def _connect(settings: ConnectionSettings, connect_timeout: float) -> Clie
 
 
 _clients: dict[Hashable, Future[SharedClient]] = {}
-"""The newest client for each result of `_key_of`. While a client is connecting, other threads wait
-on its future instead of connecting too."""
+"""The newest client for each broker and identity (see `_key_of`).
+
+While a client is connecting, other threads wait on its future instead of connecting too.
+"""
 
 
 def join(member: Member, settings: ConnectionSettings, connect_timeout: float) -> SharedClient:
-    """Add `member` to a matching client, or connect a new one, and return that client.
+    """Return a shared client for the Kombu connection `member`, and add the connection to it.
 
-    Raises the errors of `ciphermq.connect`.
+    A client with the same broker, identity and timeout is reused if it can take another connection.
+    Otherwise a new client is connected. Raises the errors of `ciphermq.connect`.
     """
     key = _key_of(settings)
     while True:
@@ -178,7 +183,7 @@ def _forget(key: Hashable, entry: Future[SharedClient]) -> None:
 
 
 def _key_of(settings: ConnectionSettings) -> Hashable:
-    """Return a key of everything that decides where a client connects, and with which identity."""
+    """Return a dict key of all that decides where a client connects, and with which identity."""
     variables = (URL_VARIABLE, IDENTITY_VARIABLE, HOME_VARIABLE)
     directory = None
     with suppress(OSError):  # the working directory was deleted

@@ -37,25 +37,34 @@ class TaskTransaction:
     """Functions that add the task's retries, which are messages with the task's own id. They are
     called last, because a retry rolls back the rest of the task's work."""
     too_large: list[Callable[[], None]] = field(default_factory=list)
-    """Functions that publish the ordinary follow-ups which don't fit the Outbox."""
+    """Functions that publish, after the commit, the follow-ups that are too large for the Outbox.
+
+    Only an ordinary task, which is no `TransactionalTask`, is published in this way.
+    """
     returned: bool = False
-    """Whether the task's body has just returned. Every task that is sent then is one of its
-    successors."""
+    """Whether the task's body has just returned.
+
+    Every task that is sent while this is True follows from that result, as a callback or a chain's
+    next step does.
+    """
     committed: bool = False
 
     def note_commit(self) -> None:
-        """Record that later errors can't undo the task."""
+        """Record that the transaction has committed, so later errors can't undo the task."""
         self.committed = True
 
     def store(self, task_id: str | None) -> StoreTask:
-        """Return the function that stores the follow-up `task_id` in this transaction."""
+        """Return a function that adds the task `task_id` to the Outbox in this transaction."""
         if task_id == self.task.request.id:
             return self.retries.append
         return for_caller(self.connection)
 
 
 def transaction_followed_by(name: str, options: Mapping[str, Any]) -> TaskTransaction | None:
-    """Return the running task's transaction if the task `name` is its follow-up, or else None."""
+    """Return the running task's transaction if the task `name` is its follow-up, or else None.
+
+    A follow-up is a task that Celery sends because another has run, such as a chain's next step.
+    """
     found: TaskTransaction | None = celery_hooks.transaction.get()
     if found is not None and (found.returned or follow_ups.kind_of(found.task, name, options)):
         return found
@@ -70,9 +79,9 @@ def for_caller(connection: object) -> StoreTask:
 def choose(running: Any, connection: object, name: str, options: Mapping[str, Any]) -> StoreTask:
     """Return the function that stores the task `name` in the right transaction for its caller.
 
-    Periodic tasks and follow-ups are committed on their own. Calls in a worker or by Celery join an
-    open transaction if there is one. Other calls always use the caller's transaction. `running` is
-    the task that the worker is running, or None.
+    Periodic tasks and follow-ups, such as a chain's next step, get a transaction of their own.
+    Calls in a worker or by Celery join an open transaction if there is one. Other calls always use
+    the caller's transaction. `running` is the task that the worker is running, or None.
     """
     periodic = running is None and (options.get("headers") or {}).get("celery_beat_task")
     if periodic or follow_ups.kind_of(running, name, options):

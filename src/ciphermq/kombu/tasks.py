@@ -164,8 +164,8 @@ class TransactionalTask(Task):
         transaction = storing.transaction_followed_by(self.name, sent_with)
         if transaction is not None:
             store = transaction.store(task_id)
-            # A follow-up is stored in the running task's transaction. This task's own Outbox may be
-            # in another database, so use the running task's Outbox.
+            # This task follows the running task, so it is stored in that task's transaction. This
+            # task's own Outbox may be in another database, so use the running task's Outbox.
             if connection is not transaction.connection:
                 outbox = transaction.task._required("outbox")  # noqa: SLF001
         elif database is not None:
@@ -187,7 +187,8 @@ class TransactionalTask(Task):
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
         """Call `apply_async`. Celery offers this name in Django projects.
 
-        Outside a transaction of Django, the task is committed at once.
+        If no Django transaction is open, the task is added to the Outbox in a transaction of its
+        own, which commits at once.
 
         Args:
             *args: The positional arguments of `apply_async`.
@@ -274,7 +275,8 @@ class TransactionalTask(Task):
             result = body()
             transaction.returned = True
             follow_ups.send_successors(self, result)
-            # Tasks sent from Django's `on_commit` hooks are not successors.
+            # Django's `on_commit` hooks run next. The tasks that they send must not be taken for
+            # this task's callbacks or next step.
             transaction.returned = False
             return result
 
@@ -294,9 +296,10 @@ class TransactionalTask(Task):
 
     @contextmanager
     def _once(self, transaction: storing.TaskTransaction) -> Iterator[None]:
-        """Run the block in a transaction with the message's Inbox entry and the task's retries.
+        """Run the block in a transaction that also records the task's message in the Inbox.
 
-        If the Inbox already has the entry, the block is skipped and `Ignore` is raised.
+        If the task has asked for a retry, the same transaction adds the retry to the Outbox. If the
+        Inbox already has the message, the block is skipped and `Ignore` is raised.
         """
         connection, inbox = transaction.connection, self._required("inbox")
         origin = (getattr(self.request, "properties", None) or {}).get(celery_hooks.ORIGIN)
@@ -309,8 +312,8 @@ class TransactionalTask(Task):
                 transaction.note_commit()
 
         try:
-            # The transaction is committed even for a duplicate. That commit makes sure that the
-            # Inbox entry which it found is durable.
+            # The transaction is committed even for a duplicate. The Inbox entry of the first
+            # delivery may not be durable yet, and this commit makes sure that it is.
             with _RECEIVING.transaction(connection, note_commit):
                 if is_new := inbox.claim(connection, *decode_origin(origin)):
                     yield
@@ -392,7 +395,8 @@ def _send_task(
 ) -> Any:
     """Wrap `send_task` for an application that has a `TransactionalTask`.
 
-    This refuses to map such a task, and stores the follow-ups of a running one in its transaction.
+    The wrapper refuses Celery's `map`, `starmap` and `chunks` of such a task. While such a task
+    runs, its follow-ups, such as its chain's next step, are added to the Outbox in its transaction.
     """
     for each in ({"task": name, "kwargs": kwargs}, *follow_ups.linked(options)):
         if each["task"] in _MAPS:
@@ -406,8 +410,8 @@ def _send_task(
     outbox = transaction.task._required("outbox")  # noqa: SLF001
     store = transaction.store(options.get("task_id"))
     with app.producer_or_acquire(options.pop("producer", None)) as real:
-        # Ask for no receipt. An ordinary task has no Inbox, so it would run again whenever a late
-        # receipt made the Outbox resend it.
+        # Ask for no receipt, because the Outbox resends a message whose receipt is late. An
+        # ordinary task has no Inbox to drop the duplicate, so it would run twice.
         producer = OutboxProducer(
             app, real, outbox, store, receipt=False, too_large=transaction.too_large.append
         )

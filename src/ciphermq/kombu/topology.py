@@ -31,15 +31,17 @@ _DEAD_LETTER_ROUTE: Final = frozenset({"dead_letter_exchange", "dead_letter_key"
 
 
 class QueueCounts(NamedTuple):
-    """A queue's details in AMQP's answer to a declaration."""
+    """The counts of messages and consumers that AMQP returns when a queue is declared."""
 
     messages: int = 0
     consumers: int = 0
 
 
 class KombuTopology:
-    """Declares, finds and deletes queues and exchanges. Names are Kombu's unless
-    stated otherwise."""
+    """Declares, finds and deletes queues and exchanges.
+
+    Names are those that Kombu uses, without the application's prefix, unless stated otherwise.
+    """
 
     def __init__(self, client: Client, prefix: str, keep_alive: KeepAlive) -> None:
         self.routes = DeclaredRoutes()
@@ -53,7 +55,7 @@ class KombuTopology:
         broker and the route."""
 
     async def close(self) -> None:
-        """Let the broker delete this connection's short-lived queues."""
+        """Let the broker delete this connection's exclusive and auto-delete queues."""
         await self._keep_alive.release(self)
 
     # --- queues -------------------------------------------------------------------------------
@@ -130,7 +132,9 @@ class KombuTopology:
         return self._counts_in(row)
 
     def renew_results(self, queue: str) -> bool:
-        """Renew a result queue that this connection keeps alive, without asking the broker.
+        """Count a result queue as declared again, without asking the broker.
+
+        This works only for a queue that this connection already keeps alive.
 
         Return False if the queue needs a full `declare_queue`. Any thread may call this, because
         Celery declares the result queue on every call of a task.
@@ -220,13 +224,14 @@ class KombuTopology:
         return [short_lived, plain] if transient else [plain, short_lived]
 
     def broadcasts(self, exchange: str) -> bool:
-        """Return whether `exchange` is a declared fanout or topic exchange, which may have no
-        queue."""
+        """Return whether `exchange` is a declared fanout or topic exchange.
+
+        No queue needs to be bound to such an exchange.
+        """
         return self.routes.exchanges.get(exchange, ExchangeType.DIRECT) != ExchangeType.DIRECT
 
     async def declare_broadcast(self, exchange: str) -> bool:
-        """Declare `exchange` if it belongs to one of Celery's `Broadcast` queues, and return
-        whether so.
+        """Declare `exchange` and return True if it belongs to a `Broadcast` queue of Celery.
 
         Celery itself declares such an exchange only in workers, so a producer may find it missing.
         """

@@ -56,7 +56,7 @@ class UnackedMessages(virtual.QoS):
     def __init__(self, channel: Channel, prefetch_count: int = 0) -> None:
         super().__init__(channel, prefetch_count)
         # Kombu's finaliser refers to the channel, which would keep a dropped connection from ever
-        # being collected. The link requeues the messages instead.
+        # being collected. `BrokerLink` requeues the messages instead.
         self._on_collect.cancel()
 
     def ack(self, delivery_tag: int) -> None:
@@ -211,7 +211,7 @@ class Channel(virtual.Channel):
         """Allow `prefetch_count` unacked messages from all queues together. 0 means no limit."""
         self.qos.prefetch_count = prefetch_count
         self.connection.link.call(self._prefetch.set_limit, prefetch_count)
-        self.connection.link.wakeup.set()  # a message may have waited for a higher limit
+        self.connection.link.wakeup.set()  # the new limit may let a waiting message through
 
     def basic_consume(
         self,
@@ -272,8 +272,9 @@ class Channel(virtual.Channel):
             "consumer_tag": consumer_tag,
             "redelivered": message.redelivered,
         }
-        # Discard an origin that the sender has set. A forged origin could mark another sender's
-        # task as done in the Inbox.
+        # The origin property names the verified sender and message id. Discard any value that the
+        # sender has set, because a forged origin could mark another sender's task as done in the
+        # Inbox.
         properties.pop(celery_hooks.ORIGIN, None)
         if celery_hooks.has_transactional_tasks():
             properties[celery_hooks.ORIGIN] = encode_origin(message)
@@ -318,7 +319,7 @@ class ChannelConsumer(NamedTuple):
     result_queue: results.ResultQueue | None
 
     def deliver_next(self) -> bool:
-        """Deliver one waiting message if the prefetch limit allows, and return whether one was.
+        """Deliver one waiting message if the prefetch limit allows, and return True if it did.
 
         If the consumer has failed, its error is raised.
         """
@@ -326,8 +327,9 @@ class ChannelConsumer(NamedTuple):
             raise self.source.failure
         transport = self.channel.connection
         if self.source.cancelled:
-            # The application has not cancelled this consumer, so a later thread did, in
-            # `results.claim`. Someone still waits here, so consume again.
+            # If the consumer is still listed, the application has not cancelled it. A later thread
+            # did, when it took over the result queue in `results.claim`. The caller still waits for
+            # results, so consume again.
             if self in transport.consumers:
                 results.end_if_in_background()
                 transport.consumers.remove(self)

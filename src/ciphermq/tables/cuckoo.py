@@ -22,17 +22,22 @@ from ciphermq.errors import TableFull
 from ciphermq.tables.layout import ORDER, TAG, Layout, tag_of
 
 TABLE_CHAIN: Final = 512  # limit
-"""Maximum buckets that are searched for an eviction chain. At 95 % full, fewer than ten are
-usual."""
+"""The most buckets that an insert searches for records that can move to make room.
+
+At 95 % full, fewer than ten are usual.
+"""
 
 
 _BUCKET: Final = 8
 _SPREAD: Final = 0x9E3779B1
-"""A prime near 2³² / golden ratio: similar tags lead to distant buckets."""
+"""The multiplier that derives a record's other bucket from its tag (four bytes of its hash).
+
+It is a prime near 2³² / golden ratio, so similar tags lead to distant buckets.
+"""
 
 
 class Cuckoo(Layout):
-    """Records in one of two buckets."""
+    """The layout that keeps each record in one of two buckets, both chosen by the key's hash."""
 
     @staticmethod
     def sizes(slots: int) -> tuple[int, int]:

@@ -45,8 +45,9 @@ class KeyHash:
             raise UsageError(f"the keys of this table have {self._size} bytes each")
         if self._size == _BLOCK:
             return [digest for (digest,) in _blocks(self._encrypt(b"".join(keys)))]
-        # Keys of other sizes are encrypted block by block, each block combined with the previous
-        # result (CBC-MAC). That is safe because all keys have the same length.
+        # A key that is not exactly one AES block long is encrypted block by block, each block
+        # combined with the previous result (CBC-MAC). CBC-MAC is safe only for inputs of one
+        # length, which holds because all keys of a table have the same size.
         state = bytes(_BLOCK * len(keys))
         for at in range(0, self._size, _BLOCK):
             parts = [key[at : at + _BLOCK].ljust(_BLOCK, b"\0") for key in keys]

@@ -31,7 +31,7 @@ _NEIGHBOURHOOD: Final = 256
 
 
 class Hopscotch(Layout):
-    """Records near their home slot, in any order."""
+    """The layout that keeps each record near its home slot, the slot that its hash selects."""
 
     @staticmethod
     def sizes(slots: int) -> tuple[int, int]:

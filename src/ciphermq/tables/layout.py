@@ -1,4 +1,7 @@
-"""The base of the three layouts: slots that are read, written and searched for a tag."""
+"""The base of the three layouts: it reads, writes and searches a table's slots.
+
+Each slot has a record and a *tag*, which is four bytes of the hash of the record's key.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,10 @@ class Layout(ABC):
     @staticmethod
     @abstractmethod
     def sizes(slots: int) -> tuple[int, int]:
-        """Return the number of home slots, at least `slots`, and of overflow slots after them."""
+        """Return the numbers of home slots and overflow slots for a capacity of at least `slots`.
+
+        A hash selects one of the home slots. The overflow slots follow the last home slot.
+        """
 
     @abstractmethod
     def find(self, digest: bytes, key: bytes) -> int:
@@ -93,7 +99,8 @@ class Layout(ABC):
                 record = self._records_at + found * self._record
                 if self._map[record : record + self._key_size] == key:
                     return found
-                # Another key rarely has the same tag, so check that this record isn't damaged.
+                # The tag matches but the key doesn't. That is rare, and may mean that the record is
+                # damaged. `read` raises an error if it is.
                 self.read(found)
             at = window.find(needle, at + 1)
         return -1
@@ -132,7 +139,7 @@ class HalfChanged(Layout):
 
 
 def tag_of(digest: bytes) -> tuple[int, bytes]:
-    """Return the tag as a number, and as the bytes to search for."""
+    """Return the tag, the first four bytes of a key's hash, as a number and as bytes."""
     needle = digest[:TAG]
     if needle == EMPTY:
         needle = LEAST

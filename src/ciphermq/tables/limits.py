@@ -5,5 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 TABLE_REACH: Final = 65_536
-"""Maximum probe length. A table of 100 million slots that is 95 % full has runs of 12,000 used
-slots."""
+"""The most slots that an insert searches for an empty one.
+
+A table of 100 million slots that is 95 % full has runs of 12,000 used slots.
+"""

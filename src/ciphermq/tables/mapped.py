@@ -59,7 +59,10 @@ _RESIDUE: Final = 0x2144DF1C
 CHANGES: Final = 0
 RECORDS: Final = 1
 REPLACED: Final = 2
-"""The counter that `publish` sets to 1 in a replaced table, unless its file has a second name."""
+"""The counter that tells readers to open the table's path again.
+
+`publish` sets it to 1 in the file that it replaces, unless that file has another hard link.
+"""
 _CHECKPOINT: Final = 3
 _CONTENTS: Final = 4
 
@@ -72,7 +75,7 @@ class Shape(NamedTuple):
     value_size: int
     slots: int
     tail: int
-    """Overflow slots after the last home slot."""
+    """The number of extra slots at the end, for records that collisions push past the last slot."""
     secret: bytes
     """The secret of the keyed hash function."""
 
@@ -129,8 +132,8 @@ class MappedFile:
             os.close(fd)
             new.unlink()
             raise
-        # Differs from the checkpoint's counter, so `open_table` refuses the file until the first
-        # checkpoint.
+        # Make the change counter differ from the checkpoint's copy of it, so that `open_table`
+        # refuses the file until the first checkpoint.
         made.counters[CHANGES] = 2
         return made
 
@@ -143,8 +146,9 @@ class MappedFile:
             return
         try:
             _new(self.path).rename(self.path)
-            # A file with a second name, such as a backup, must stay as it is. Any other file is
-            # marked, because even a table with a damaged header can have readers.
+            # Set `REPLACED` in the old file, so that its readers open the new one. A file with
+            # another hard link, such as a backup, must stay as it is. Any other file is marked,
+            # because even a table with a damaged header can have readers.
             status = os.fstat(former)
             if status.st_nlink == 0 and status.st_size >= HEADER:
                 os.pwrite(former, _COUNTER.pack(1), _LIVE + REPLACED * _COUNTER.size)

@@ -36,11 +36,15 @@ from ciphermq.tables.limits import TABLE_REACH
 from ciphermq.tables.mapped import MappedFile
 
 _TAIL: Final = 4096
-"""Maximum overflow slots after the last home slot. At 95 % full, a record is never more than a few
-hundred slots from its home slot.
+"""The most extra slots at the end of a table, for records that collisions push past the last slot.
+
+At 95 % full, a record is never more than a few hundred slots from the slot that its hash selects.
 """
 _WINDOW: Final = 32
-"""Slots that are searched at once. At 95 % full, a record is about ten slots from home."""
+"""Slots that are searched at once.
+
+At 95 % full, a record is about ten slots from the slot that its hash selects.
+"""
 _NONE_BEHIND: Final = 1 << 64
 """A value above every tag. It stands in for the empty slot at which a run of records ends."""
 
@@ -54,7 +58,7 @@ class RobinHood(Layout):
 
     @staticmethod
     def sizes(slots: int) -> tuple[int, int]:
-        # The last window stays empty, so that every search ends.
+        # The last `_WINDOW` slots stay empty, so that every search ends.
         return slots, min(slots, _TAIL) + _WINDOW
 
     def find(self, digest: bytes, key: bytes) -> int:

@@ -53,8 +53,11 @@ run.
 """
 _PAUSE: Final = 0.001
 _PATH_CHECK_INTERVAL: Final = 0.1
-"""Seconds between a reader's checks for a new file that left no mark in the former one. A check
-takes longer than a lookup."""
+"""Seconds between a reader's checks whether the path leads to a new file.
+
+The check finds a replacement that the writer could not announce in the old file. It takes longer
+than a lookup.
+"""
 
 T = TypeVar("T")
 
@@ -98,7 +101,8 @@ def create_table(
     check_unused(path)
     kind = _KINDS.index(layout)
     sizes = LAYOUTS[layout].sizes(max(slots, 1))
-    # The file stores only the start of a longer secret, and the writer must hash as readers do.
+    # Truncate a longer secret. The file stores only 16 bytes of it, and the writer must hash with
+    # the same secret as the readers.
     secret = secret[:_SECRET_SIZE] or secrets.token_bytes(_SECRET_SIZE)
     shape = Shape(kind, key_size, value_size, *sizes, secret)
     file = MappedFile.create(path, shape)
@@ -113,7 +117,7 @@ def open_table(path: Path | str) -> tuple[HashTable, bytes]:
         path: The table's file.
 
     Returns:
-        The table, and the note of its last checkpoint.
+        The table, and the `note` that was given to its last `checkpoint`.
 
     Raises:
         TableRefused: The file is not as its last checkpoint left it. Create the table again.
@@ -351,7 +355,9 @@ class HashTable(_Table):
             raise
         larger.counters[RECORDS] = self._counters[RECORDS]
         larger.publish()
-        former.counters[REPLACED] = 1  # `publish` doesn't mark a file that has a second name
+        # Tell the old file's readers to switch. `publish` doesn't do that if the file has another
+        # hard link, such as a backup.
+        former.counters[REPLACED] = 1
         self.close()
         self._use(larger)
 
