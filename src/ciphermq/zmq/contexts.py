@@ -101,7 +101,8 @@ def client_context(
         identity: An `Identity`, its directory or its name. It brings its own certificate, key, CA
             and CRL.
         authority: The certificate of the server's CA, instead of `identity`.
-        certificate: The client's certificate. Only an `anonymous` server needs none.
+        certificate: The client's certificate. It may be left out only if the server admits
+            `anonymous` clients.
         key: Its private key.
         revocations: The CA's CRL. A newer CRL in the same file is loaded automatically.
         passphrase: Decrypts the key. For an identity, the default is `$CIPHERMQ_PASSPHRASE`.
@@ -114,7 +115,7 @@ def client_context(
         UsageError: There is neither `identity` nor `authority`, `identity` comes with files, or
             only one of `certificate` and `key` is given.
         IdentityError: A file is unusable, or the passphrase is wrong. The message names the file.
-        TokenAway: The token that opens the identity's key files is unavailable.
+        TokenAway: The hardware token that decrypts the identity's key files is unavailable.
     """
     if identity is not None:
         if (authority, certificate, key, revocations) != (None, None, None, None):

@@ -55,13 +55,14 @@ class CrlReloadingContext(ssl.SSLContext):
         revoked_peers.refuse_revoked(self, CrlReloadingContext.crls)
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
-        """See `ssl.SSLContext.wrap_bio`. A session begins, so this checks the CRLs first."""
+        """See `ssl.SSLContext.wrap_bio`. It starts a session, so check for new CRLs first."""
         self.look_if_due()
         return super().wrap_bio(*arguments, **options)
 
     def look_if_due(self) -> None:
-        """Call `look` if the polling interval has passed. Sockets call this very often (see
-        `ClientNames`).
+        """Check the file for new CRLs if the polling interval has passed.
+
+        Sockets call this very often (see `ClientNames`).
         """
         if time.monotonic() >= self._next_look:
             self.look()
@@ -86,7 +87,7 @@ class CrlReloadingContext(ssl.SSLContext):
             self._warn()
 
     def crls(self) -> tuple[RevocationList, ...]:
-        """Return the CRLs in use, joined with those that are set aside."""
+        """Return the CRLs in use, merged with the postdated ones that an identity keeps apart."""
         return self._crls
 
     def _read(self, path: Path) -> list[RevocationList]:
@@ -94,7 +95,8 @@ class CrlReloadingContext(ssl.SSLContext):
         seen, crls = self._in_files.get(path, (None, []))
         try:
             if (stamp := _stamp(path)) != seen:
-                # Note the stamp before parsing, so that a damaged file is reported only once.
+                # Record the file's time, inode and size before parsing, so that a damaged file is
+                # reported only once.
                 self._in_files[path] = stamp, crls
                 crls = self._parse(path)
                 self._in_files[path] = stamp, crls

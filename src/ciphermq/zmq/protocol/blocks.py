@@ -1,4 +1,4 @@
-"""Messages of several parts inside TLS, in blocks.
+"""Frames multipart messages inside the TLS stream. The unit of this framing is a *block*.
 
 ::
 
@@ -52,8 +52,11 @@ _REPLACED: Final = struct.Struct(f">{TOKEN_SIZE}sQ")
 _ENCODER: Final = msgspec.msgpack.Encoder()
 
 MAX_BLOCK_MESSAGES: Final = 65_536
-"""Maximum messages in one block. An empty message has 3 bytes, and takes some 100 in memory, so the
-number must be limited as well as the size."""
+"""Maximum messages that are encoded together in one block.
+
+An empty message takes 3 bytes there, but about 100 in memory, so the number must be limited as well
+as the size.
+"""
 
 # The decoder enforces these limits as it reads. Checking afterwards would be too late: an empty
 # array takes one byte in a block, but 64 bytes in memory.
@@ -65,8 +68,8 @@ _DECODER: Final[msgspec.msgpack.Decoder[list[Parts]]] = msgspec.msgpack.Decoder(
 )
 
 LARGE_FROM: Final = 32 * KIB
-"""A message of this size or more gets a LARGE block, because copying it would cost more than a TLS
-record of its own.
+"""A message of this size or more is encoded alone, as a LARGE block, because copying it would cost
+more than a TLS record of its own.
 """
 
 
@@ -86,7 +89,7 @@ def large(parts: Sequence[Buffer]) -> Iterator[Buffer]:
 
 
 class Replaced(NamedTuple):
-    """A session that another one replaces."""
+    """Identifies the old session that a client's new session replaces."""
 
     token: bytes
     sent: int
@@ -107,7 +110,9 @@ class PartsReader:
     """
 
     def __init__(self, scratch: memoryview, most: int) -> None:
-        """`scratch` is shared by all sessions of a socket, so nothing stays in it between calls."""
+        """All sessions of a socket share the buffer `scratch`, so it keeps no data between
+        calls.
+        """
         self._scratch = scratch
         self._most = most
         self._block = memoryview(b"")
@@ -115,12 +120,14 @@ class PartsReader:
         self._have = 0
         self._large: LargeReader | None = None
         self.replaced: Replaced | None = None
-        """The session named by REPLACES, until the caller clears it."""
+        """The old session that the peer has named in a REPLACES block, until the caller clears
+        it.
+        """
         self._begun = False
 
     @property
     def mid_block(self) -> bool:
-        """Whether a block is incomplete."""
+        """Whether only a part of the current block of messages has arrived."""
         return bool(self._size) or self._large is not None
 
     @property

@@ -7,7 +7,8 @@ that it replaces, and takes over between two messages. The server moves its answ
 closes the old session.
 
 The server limits the sessions of each client. So when the client drops an established session that
-the server may still have, it tells the server. The bare protocol has no way to do that.
+the server may still have, it tells the server. The bare protocol, which sends TLS bytes without our
+header, has no way to do that.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class DealerMachine:
         """Received messages."""
         self.waiting = SendQueue()
         self.dropped = 0
-        """Number of invalid ZeroMQ messages, and of those for unknown sessions."""
+        """The number of ZeroMQ messages dropped as invalid, or as meant for an unknown session."""
         self.sessions = 0
         """Number of sessions begun so far."""
         self.where = where
@@ -147,8 +148,8 @@ class DealerMachine:
         self._used = False
         """Whether a message has been queued or received."""
         self._holds = False
-        """Whether queued messages must wait for the next session, because the current one may be
-        stale.
+        """Whether queued messages must wait for the next session, because the server may have
+        dropped the current one as idle.
         """
         self._expecting = False
         self._timed_out = False
@@ -159,7 +160,9 @@ class DealerMachine:
         self.awaits_acks = False
         """Whether a close or a drain is waiting for the server's acknowledgements."""
         self._harmless = False
-        """Whether `error` is an orderly end that `raise_at_end` need not raise."""
+        """Whether `error` only reports a graceful end of the session, which a close need not
+        raise.
+        """
         self._alerts: list[list[Buffer]] = []
         self._scratch = memoryview(bytearray(limits.NETWORK_BUFFER))
 
@@ -172,8 +175,9 @@ class DealerMachine:
 
     @property
     def bare(self) -> bool:
-        """Whether the socket uses the bare protocol, in which a late answer can't be told from the
-        next answer.
+        """Whether the socket uses the bare protocol, which sends TLS bytes without our header.
+
+        In that protocol, a late answer can't be told from the next answer.
         """
         return self._kind is PacketKind.BARE
 
@@ -243,8 +247,10 @@ class DealerMachine:
         return current.session.pump.version if current else ""
 
     def send(self, parts: Sequence[Buffer]) -> int:
-        """Queue a message, and return what `SendQueue.put` returns. A REQ must receive its answer
-        before it sends again."""
+        """Queue a message. Return the queued bytes if it may be time to send them, or else 0.
+
+        A REQ must receive its answer before it sends again.
+        """
         if not self._strict:
             return self.waiting.put(parts)
         if self._kind is PacketKind.BARE:
@@ -306,10 +312,10 @@ class DealerMachine:
             raise error
 
     def raise_at_end(self) -> None:
-        """Raise the pending error when the application closes the socket.
+        """Raise the error that ended the session, if no call has yet. Call this after a close.
 
-        Nothing is raised if the server ended the session gracefully, either after it had
-        acknowledged all messages or while the socket was waiting for the acknowledgements.
+        A graceful end by the server is no error in two cases: if the server had acknowledged all
+        messages, or if a close or a drain was already waiting for the acknowledgements.
         """
         if not self._harmless:
             self.raise_error()
@@ -327,7 +333,10 @@ class DealerMachine:
                     endpoint.session.ask_soon()
 
     def close(self) -> Iterator[list[Buffer]]:
-        """Yield the messages that end the sessions. The bare protocol has no such messages."""
+        """Yield the messages that end the sessions.
+
+        The bare protocol (TLS bytes without our header) has no such messages.
+        """
         if self._kind is PacketKind.BARE:
             return
         if self._expecting and self._current is not None:
@@ -408,7 +417,8 @@ class DealerMachine:
             wanted = self.waiting.messages or self._wanted or (self._greets and not self._used)
             if not wanted or now < self._not_before:
                 return
-            if self.error is not None:  # the application must get the error first
+            # Begin no new session until the application has been given the last session's error.
+            if self.error is not None:
                 return
             current = self._current = self._begin(now)
         elif (
@@ -440,14 +450,17 @@ class DealerMachine:
 
     @property
     def _may_begin(self) -> bool:
-        """Whether the current session may begin a new message. It may not if the next session is
-        ready to take over, or if the current one may be stale and is being replaced.
+        """Whether the current session may begin a new message.
+
+        It may not if the next session is ready to take over, or if the current one is being
+        replaced because the server may have dropped it as idle.
         """
         return self._next is None or not (self._holds or self._next.session.confirmed)
 
     def _answered_with_nothing(self, body: Sequence[Buffer]) -> bool:
-        """Return whether the answer to a bare request is empty. Real messages are never empty, so
-        this means that the server has no such session.
+        """Return whether the answer to a request in the bare protocol is empty.
+
+        Real messages are never empty, so this means that the server has no such session.
         """
         return self._expecting and not self.waiting.messages and not any(map(len, body))
 
@@ -455,7 +468,8 @@ class DealerMachine:
         if self._failed:
             self._failed = False
             self.moves += 1
-            # The next server doesn't know the sessions that were being retired.
+            # After a failover, forget the replaced sessions, because the next server doesn't know
+            # them.
             if self.servers > 1:
                 for retired in list(self._retired):
                     self._forget(self._live[retired])
@@ -483,8 +497,11 @@ class DealerMachine:
             )
 
     def _replace(self, current: TlsEndpoint, now: float) -> list[list[Buffer]]:
-        """Begin to replace a session whose keys have reached their usage limit, or that may be
-        stale. Return the messages that end it, if it ends at once."""
+        """Begin to replace a session, and return the messages that end it, if it ends at once.
+
+        A session is replaced when its TLS keys reach their usage limit, or when it was idle for so
+        long that the server may have dropped it.
+        """
         if not self._strict:
             self._next = self._begin(now)
         elif not self._expecting or self.waiting.messages:
@@ -545,10 +562,10 @@ class DealerMachine:
         it.
         """
         mattered = endpoint is self._current
-        # Messages lost at the end of a replaced session are reported too.
+        # The failure of a replaced session is reported too, because it may have lost messages.
         report = mattered or (endpoint.session.token in self._retired and endpoint.session.error)
-        # Send the TLS alert with the reason, which a REQ can't do. Nothing else can be encrypted
-        # any more.
+        # Tell the server the reason in a TLS alert, which is all that a failed session can still
+        # encrypt. A REQ can't send an alert.
         if not self._strict and (alert := endpoint.session.alert()) is not None:
             self._alerts.append(alert)
         elif not server_knows:
@@ -575,7 +592,8 @@ class DealerMachine:
             self.lost += endpoint.unacknowledged
             unsent = self.waiting.messages or endpoint.mid_message
             # A server may end a session as soon as it has read the last message, without
-            # acknowledging it. A close that is already waiting then only logs the message.
+            # acknowledging it. A close that is already waiting then only logs a warning about that
+            # message.
             in_doubt = endpoint.session.untaken and not (self.awaits_acks and server_knows)
             self._harmless = endpoint.session.error is None and not unsent and not in_doubt
 

@@ -80,7 +80,7 @@ class SendQueue:
         return messages
 
     def chunks(self) -> Iterator[Buffer]:
-        """Remove all messages, and yield them as blocks, in chunks of one TLS write each."""
+        """Remove all messages, and yield their encoded bytes, in chunks of one TLS write each."""
         large = self._large
         messages = self.take()
         if not large and len(messages) <= blocks.MAX_BLOCK_MESSAGES:
@@ -91,8 +91,10 @@ class SendQueue:
 
 
 MAX_ZMQ_BARE: Final = limits.MAX_ZMQ_FRAME - 64 * KIB
-"""Maximum size of a message in the bare protocol, which is one frame. TLS adds 22 bytes to every 16
-KiB."""
+"""Maximum size of a message in the bare protocol, which sends it as one headerless frame.
+
+TLS adds 22 bytes to every 16 KiB.
+"""
 
 
 def check_bare(parts: Sequence[Buffer]) -> None:
@@ -118,7 +120,10 @@ def _own(part: Buffer) -> bytes:
 
 
 def _blocks(messages: list[Message]) -> Iterator[tuple[list[Message], Iterator[Buffer]]]:
-    """Yield the messages of each block, and its chunks."""
+    """Group `messages` into blocks, which hold one large message or several small ones.
+
+    For each block, yield its messages and its encoded bytes, in chunks of one TLS write each.
+    """
     run: list[Message] = []
     for message in messages:
         if sum(map(len, message)) < blocks.LARGE_FROM:
@@ -148,9 +153,10 @@ def _cut(block: Buffer) -> Iterator[Buffer]:
 
 
 ZMQ_PACKET_OF_CLIENT: Final = MIB
-"""Packet size of a client with at least `ZMQ_BUSY` bytes in flight. Each ZeroMQ message wakes four
-threads, so fewer and larger messages are faster. A server doesn't use this size: it has many
-sessions, and OpenSSL keeps memory for each session's largest write.
+"""The size of the ZeroMQ messages that a client sends when it has at least `ZMQ_BUSY` bytes in
+flight. Each ZeroMQ message wakes four threads, so fewer and larger messages are faster. A server
+doesn't use this size: it has many sessions, and OpenSSL keeps memory for each session's largest
+write.
 """
 
 ZMQ_PACKET_MESSAGES: Final = 524_288
@@ -158,8 +164,9 @@ ZMQ_PACKET_MESSAGES: Final = 524_288
 empty message takes three bytes in TLS and over a hundred in memory."""
 
 ZMQ_BUSY: Final = 2 * MIB
-"""The bytes in flight above which a client sends larger packets. With fewer in flight, the receiver
-would sit idle until a large packet has arrived.
+"""The bytes in flight above which a client sends larger ZeroMQ messages.
+
+With fewer in flight, the receiver would sit idle until a large message has arrived.
 """
 
 
@@ -175,14 +182,14 @@ class TlsEndpoint:
         self.session = session
         self.waiting = waiting
         self.stuck: list[list[Buffer]] = []
-        """Messages that did not fit into the socket's queue."""
+        """Encrypted ZeroMQ messages that wait because the socket's send queue was full."""
         self._reader = PartsReader(scratch, limits.MAX_ZMQ_MESSAGE + 5 * limits.MAX_PARTS)
         self._scratch = scratch
         self._chunks: deque[Buffer] = deque()
         self._begun: list[Message] = []
         self._sent: deque[tuple[int, int]] = deque()
-        """For each run of encrypted messages, the number of the packet that completes it and its
-        number of messages.
+        """One pair for each group of application messages that were encrypted together: the
+        sequence number of the ZeroMQ message that carries the group's end, and the group's size.
         """
         self._bare = session.kind is PacketKind.BARE
         client = session.role is Role.CLIENT
@@ -195,7 +202,7 @@ class TlsEndpoint:
 
     @property
     def unacknowledged(self) -> int:
-        """Number of messages that have left `waiting`, and that the peer has not acknowledged."""
+        """The number of messages taken from the send queue that the peer has not acknowledged."""
         done = self.session.acknowledged
         return len(self._begun) + sum(count for packet, count in self._sent if packet > done)
 
@@ -206,20 +213,25 @@ class TlsEndpoint:
 
     @property
     def busy(self) -> bool:
-        """Whether there may be something to send besides `waiting`: for the handshake, a partly
-        encrypted message, or the session itself."""
+        """Whether there may be something to send besides the queued messages.
+
+        That can be handshake data, the rest of a partly encrypted message, or an acknowledgement.
+        """
         session = self.session
         return not session.established or bool(self._chunks) or session.due
 
     def take_replaced(self) -> Replaced | None:
-        """Return the session that the peer says this one replaces. Later calls return None."""
+        """Return the old session that this session replaces, if the peer has named one, or None.
+
+        The old session is returned only once.
+        """
         replaced, self._reader.replaced = self._reader.replaced, None
         return replaced
 
     # --- incoming -----------------------------------------------------------------------------
 
     def receive(self, head: PacketHeader, body: Sequence[Buffer], now: float) -> list[Parts]:
-        """Process a ZeroMQ message; returns the messages that it completes."""
+        """Process a ZeroMQ message, and return the application messages that it completes."""
         session = self.session
         if not session.accept(head, sum(map(len, body)), now):
             return []
@@ -264,7 +276,8 @@ class TlsEndpoint:
         self.session.gather()
 
     def closing_messages(self) -> list[list[Buffer]]:
-        """End the session, and return its last messages: those in `stuck`, and then close_notify.
+        """End the session, and return its last messages: any unsent ones, then TLS's close_notify.
+
         Nothing can be encrypted afterwards.
         """
         stuck, self.stuck = self.stuck, []
@@ -302,8 +315,8 @@ class TlsEndpoint:
             return
         while True:
             if session.has_capacity:
-                # With much data in flight, the peer doesn't need this packet soon, so it can be
-                # larger.
+                # With much data in flight, the peer doesn't need this ZeroMQ message soon, so it
+                # can be larger.
                 busy = session.untaken >= ZMQ_BUSY
                 self._encrypt(more=more, size=self._large_packet if busy else limits.ZMQ_PACKET)
             if (message := session.message()) is None:

@@ -1,4 +1,8 @@
-"""The index and the parts of a LARGE block (see `blocks`), written and read without copying."""
+"""Writes and reads one large multipart message without copying its parts.
+
+The message is encoded as a LARGE block (see `blocks`): an index with the parts' lengths, and then
+the parts.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +60,8 @@ class _LazyBuffer(io.BytesIO):
 
 class _MappedBuffer:
     """A substitute for `_LazyBuffer` on Python 3.12.0 and 3.12.1, whose garbage collector crashes
-    on a `BytesIO` in such a cycle. `getvalue` returns a copy."""
+    on a `BytesIO` that is in a reference cycle and still has views. `getvalue` returns a copy.
+    """
 
     __slots__ = ("_memory", "_size")
 
@@ -82,8 +87,10 @@ def lazy_buffer(size: int) -> _LazyBuffer | _MappedBuffer:
 
 
 def index_size(start: Buffer) -> int:
-    """Return the size of the index that begins with `start`. Raises `MalformedFrame` if the number
-    of parts is not allowed."""
+    """Return the size of a message's index (its list of part lengths) from its first bytes.
+
+    Raises `MalformedFrame` if the number of parts is not allowed.
+    """
     (count,) = _COUNT.unpack_from(start)
     if not 1 <= count <= limits.MAX_PARTS:
         raise MalformedFrame(f"a large message of {count} parts: 1 to {limits.MAX_PARTS} may be")
@@ -96,8 +103,10 @@ class LargeReader:
     __slots__ = ("_at", "_file", "_lengths", "_parts", "_size", "_together", "_view", "size")
 
     def __init__(self, index: Buffer, size: int) -> None:
-        """Create a reader from the message's whole `index`. `size` is the total size of the parts
-        according to the block's header. Raises `MalformedFrame` if the two disagree.
+        """Create a reader from the message's whole `index`, which lists the lengths of its parts.
+
+        `size` is the total size of the parts according to the block's header. Raises
+        `MalformedFrame` if the two disagree.
         """
         count = (len(index) - COUNT_SIZE) // 4
         lengths = struct.unpack_from(f">{count}I", index, COUNT_SIZE)

@@ -24,8 +24,10 @@ MAX_ZMQ_MESSAGE: Final = 64 * MIB
 """Maximum size of a message with all its parts. Both sides hold it in memory as a whole."""
 
 MAX_ZMQ_WAITING: Final = 8 * MIB
-"""Bytes that may queue in a socket while the window is full. Above this `send` blocks, as ZeroMQ's
-does at its high-water mark."""
+"""Bytes that may queue in a socket while the flow-control window is full.
+
+Above this `send` blocks, as ZeroMQ's does at its high-water mark.
+"""
 
 ZMQ_COALESCE: Final = 64 * KIB
 """Bytes of small messages that share a TLS write: four full records."""

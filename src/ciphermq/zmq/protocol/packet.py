@@ -17,8 +17,8 @@
 Like TCP's header, this one is not protected. An attacker who can change it can end or delay a
 session, as by dropping messages, but can't insert data.
 
-A message whose frame after the delimiter does not begin with the mark is `BARE`: that one frame is
-TLS bytes, as in the published example of TLS over ZeroMQ, whose clients are REQ sockets.
+A message whose frame after the delimiter does not begin with the byte 0xC3 is `BARE`: that one
+frame is TLS bytes, as in the published example of TLS over ZeroMQ, whose clients are REQ sockets.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ DELIMITER: Final = b""
 
 
 class PacketKind(IntEnum):
-    """A message's purpose."""
+    """The kind of a ZeroMQ message, as its header states it."""
 
     BARE = 0
     """TLS bytes without a header; every message needs one answer."""
@@ -84,7 +84,10 @@ class Packet(NamedTuple):
 
 
 MAX_HOPS: Final = 16
-"""Maximum frames in a routing envelope. More hops than this indicate a loop."""
+"""Maximum frames in a routing envelope, which has one frame for each hop.
+
+More hops than this indicate a loop.
+"""
 
 MAX_HOP_SIZE: Final = 255
 """Maximum size of a frame in a routing envelope. ZeroMQ's routing ids are no longer, and a server

@@ -104,8 +104,8 @@ class Peer:
         self.error: CipherMQError | None = None
         """Why the peer's session has ended. None while it is connected, or after a graceful end."""
         self._unwanted_answer = False
-        """Whether the peer is a REQ that has abandoned a request, which the application may still
-        answer.
+        """Whether the peer is a REQ that has stopped waiting for an answer, which the application
+        may still try to send.
         """
 
     @property
@@ -129,7 +129,7 @@ class Peer:
 
 
 class _Entry:
-    """A session, and its peer once that is known."""
+    """The router's record of one session, with its `Peer` once the client is authenticated."""
 
     __slots__ = ("announced", "key", "peer", "speaker")
 
@@ -163,16 +163,18 @@ class RouterMachine:
         bounds: SessionLimits | None = None,
     ) -> None:
         """`identify` returns the client id of a certificate (DER), or raises; `bare` admits clients
-        of the bare protocol. `on_end` is called for every session that ends without being replaced,
-        with its peer and the reason (None: graceful). It must return at once, raise nothing, and
-        not call the router, which is busy. Raises `UsageError` if `context` is not a server's."""
+        that send TLS bytes without our header. `on_end` is called for every session that ends
+        without being replaced, with its peer and the error, or None after a graceful end. It must
+        return at once, raise nothing, and not call the router, which is busy. Raises `UsageError`
+        if `context` is not a server's.
+        """
         check_context(context)
         self.inbox: deque[tuple[Peer, Parts]] = deque()
         """Received messages."""
         self.dropped = 0
         """Number of invalid ZeroMQ messages."""
         self.refused = 0
-        """Number of sessions that failed before their client was known."""
+        """The number of sessions that failed before their client was authenticated."""
         self.lost = 0
         """The number of unacknowledged messages in sessions that have failed. Sessions that their
         client closed gracefully don't count, because such a client wants no further messages.
@@ -232,8 +234,11 @@ class RouterMachine:
         return any(entry.speaker.stuck for entry in self._dirty)
 
     def send(self, peer: Peer, parts: Sequence[Buffer]) -> int:
-        """Queue a message, and return what `SendQueue.put` returns. Raises `ConnectionLost` when
-        the peer has ended, except for the answer to an abandoned request, which is dropped."""
+        """Queue a message. Return the queued bytes if it may be time to send them, or else 0.
+
+        Raises `ConnectionLost` if the peer's session has ended. There is one exception: if a REQ
+        client has stopped waiting for its answer, that answer is dropped without an error.
+        """
         entry = peer.entry
         if entry is None:
             if peer._unwanted_answer:
@@ -357,7 +362,8 @@ class RouterMachine:
             stuck, speaker.stuck = speaker.stuck, []
             for at, message in enumerate(stuck, 1):
                 yield entry.peer, message
-                # The message was put back, so the following ones must stay behind it.
+                # If the socket's queue was full, the caller has returned the message with
+                # `put_back`. The following messages must then stay behind it.
                 if speaker.stuck:
                     speaker.stuck += stuck[at:]
                     break
@@ -501,9 +507,7 @@ class RouterMachine:
             self._leave(former, ConnectionLost(f"{client} has begun a new session in its place"))
 
     def _note_abandoned_request(self, entry: _Entry) -> None:
-        """Let the application answer without an error, although the REQ has abandoned its
-        request.
-        """
+        """Note that a REQ has stopped waiting, so that sending its answer raises no error."""
         speaker = entry.speaker
         if entry.peer is not None and speaker.session.owes and not speaker.waiting.messages:
             entry.peer._unwanted_answer = True
@@ -551,8 +555,8 @@ class RouterMachine:
         peer = entry.peer = old.peer
         entry.speaker.waiting.put_first(old.speaker.waiting, old.speaker.unfinished())
         peer.entry = entry
-        # The application keeps its `Peer`. It never saw the new session's `Peer`, so let that one
-        # end with the old session.
+        # The application keeps the old session's `Peer`. It never saw the new session's `Peer`, so
+        # let that object end with the old session.
         old.peer, new.entry = new, None
         # The last messages of the old session go before those of the new one.
         entry.speaker.stuck[:0] = old.speaker.closing_messages()

@@ -36,7 +36,7 @@ ZeroMQ more than the copy.
 """
 
 _REASON: Final = 200
-"""A RESET's reason is unauthenticated, and is cut to this many characters."""
+"""The most characters kept of the reason in a RESET message, which is not authenticated."""
 
 
 def check_context(context: ssl.SSLContext, server_name: str | None = None) -> None:
@@ -54,12 +54,15 @@ def check_context(context: ssl.SSLContext, server_name: str | None = None) -> No
 
 
 ZMQ_WINDOW: Final = 8 * MIB
-"""Bytes in flight per session that the peer has not processed yet. The window keeps a fast network
-busy, and bounds the memory that a stalled peer costs."""
+"""The flow-control window: the most bytes that a session may send before the peer has processed
+them. The window keeps a fast network busy, and bounds the memory that a stalled peer costs.
+"""
 
 ZMQ_WINDOW_MESSAGES: Final = 256
-"""The window in ZeroMQ messages. A ROUTER silently drops messages above its high-water mark, which
-is 1000 for each peer by default."""
+"""The flow-control window, counted in ZeroMQ messages.
+
+A ROUTER silently drops messages above its high-water mark, which is 1000 for each peer by default.
+"""
 
 
 class TlsSession:
@@ -122,7 +125,7 @@ class TlsSession:
 
     @property
     def has_capacity(self) -> bool:
-        """Whether the send window has capacity left."""
+        """Whether flow control allows more data to be sent before the peer acknowledges some."""
         return self._in_flight < ZMQ_WINDOW and len(self._sizes) < ZMQ_WINDOW_MESSAGES
 
     @property
@@ -154,10 +157,10 @@ class TlsSession:
     # --- incoming -----------------------------------------------------------------------------
 
     def accept(self, head: PacketHeader, size: int, now: float) -> bool:
-        """Process the header of a message with `size` TLS bytes; returns whether they are new.
+        """Process the header of a message with `size` TLS bytes, and return whether those are new.
 
         Raises `ConnectionLost` when an earlier message is missing, or when the message exceeds the
-        window.
+        flow-control window.
         """
         self.heard = now
         self.confirmed = self.established
@@ -172,7 +175,8 @@ class TlsSession:
             return False
         self._in += 1
         self._fresh += size
-        # Enforce the window. Otherwise a peer could make this side store any amount of data.
+        # Enforce the flow-control window. Otherwise a peer could make this side store any amount of
+        # data.
         most = limits.MAX_ZMQ_MESSAGE if self.strict else ZMQ_WINDOW
         many = self._in - self._processed > 2 * ZMQ_WINDOW_MESSAGES
         if many or self._fresh > most + ZMQ_WINDOW:
@@ -292,7 +296,7 @@ class TlsSession:
 
     @property
     def due(self) -> bool:
-        """Whether the session itself has something to send."""
+        """Whether the session has TLS bytes, an acknowledgement or a PING to send."""
         return (
             bool(self._chunks)
             or self._answer_ping
@@ -301,7 +305,7 @@ class TlsSession:
         )
 
     def greet(self) -> None:
-        """Schedule an ACK, which confirms the session to the peer."""
+        """Schedule an ACK, which tells the client that the server has accepted its session."""
         self._answer_ping = True
 
     def ask_soon(self) -> None:
@@ -330,7 +334,7 @@ class TlsSession:
         return self._ack_message() if self._processed > self._reported else None
 
     def answer(self) -> list[Buffer]:
-        """Return the answer that a REQ socket needs when the application has no data for it."""
+        """Return a reply without application data, because a REQ needs one for every message."""
         if self._chunks:
             return self._data()
         self._owed -= 1
@@ -357,7 +361,7 @@ class TlsSession:
             return [*self.before, chunks[0] if len(chunks) == 1 else b"".join(chunks)]
         number, size = self._out, sum(map(len, chunks))
         self._out += 1
-        if self.strict:  # a REQ needs no window, because it alternates requests and answers
+        if self.strict:  # a REQ needs no flow control: it alternates requests and answers
             self._processed = self._in
         else:
             self._sizes.append(size)

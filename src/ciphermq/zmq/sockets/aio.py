@@ -79,8 +79,9 @@ class _LoopSocket:
         self._look_due = False
         self._push_due = False
         self._behind = False
-        """Whether the last push could not send everything. The next `send` then yields to the event
-        loop first, so that acknowledgements are read.
+        """Whether the last write to the socket left messages unsent.
+
+        The next `send` then yields to the event loop first, so that acknowledgements are read.
         """
         self._closed = False
         self._has_waited = False
@@ -179,7 +180,7 @@ class _LoopSocket:
             return
         self._closed = True
         with contextlib.suppress(zmq.ZMQError):
-            if self._end.awaits_peer():  # an acknowledgement may have come
+            if self._end.awaits_peer():  # read any acknowledgement that has arrived
                 self._end.begin_ack_wait()
                 self._end.take_in()
             self._end.push()
@@ -195,9 +196,11 @@ class _LoopSocket:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Without an exception, `drain`; then `close`. If an error ended a dealer's session or
-        ZeroMQ's context and no call has raised it, it is raised here, unless the block has raised
-        another."""
+        """Call `drain`, unless the block has raised an exception, and then `close`.
+
+        An error may have ended a dealer's session or ZeroMQ's context without any call raising it.
+        That error is raised here, unless the block has raised its own exception.
+        """
         try:
             if error is None:
                 await self.drain()
@@ -213,7 +216,7 @@ class _LoopSocket:
         messages. Leaving `async with` does this too. Messages are sent without this call.
 
         Cancellation:
-            Ends only the wait.
+            Cancelling the call ends only the wait. The messages are still sent.
         """
         self._has_waited = True
         self._end.begin_ack_wait()
@@ -336,7 +339,7 @@ class _LoopSocket:
                 if late:
                     self._end.catch_up()
                 else:
-                    self._end.take_in()  # read the rest later: other tasks need the loop
+                    self._end.take_in()  # read only one batch, so that other tasks can run
             # Don't time out a peer whose messages just haven't been read yet. If the loop was
             # blocked, those messages may still be in the network, because ZeroMQ reads only so far
             # ahead.
@@ -367,7 +370,7 @@ class _LoopSocket:
         self._check_open()
 
     async def _wait(self) -> None:
-        """Wait like `_change`, but don't raise if the socket is closed."""
+        """Wait until the socket's state may have changed, without raising if it is closed."""
         waiter: asyncio.Future[None] = self._loop.create_future()
         self._waiters.append(waiter)
         await waiter
@@ -456,7 +459,7 @@ class TlsDealer(DealerSessions, _LoopSocket):
                 its last answer.
 
         Cancellation:
-            The message is not sent.
+            If the call is cancelled, the message is not sent.
         """
         machine = self._machine
         if self._closed or self._behind or machine.error is not None:
@@ -491,7 +494,7 @@ class TlsDealer(DealerSessions, _LoopSocket):
                 its last answer.
 
         Cancellation:
-            The message is not sent.
+            If the call is cancelled, the message is not sent.
         """
         await self.send_multipart([data])
 
@@ -507,8 +510,8 @@ class TlsDealer(DealerSessions, _LoopSocket):
             UsageError: The socket is closed, or a `TlsReq` has sent no request.
 
         Cancellation:
-            Loses no message. A `TlsReq` may then send its next request, which abandons the last
-            one.
+            Cancelling the call loses no message. A `TlsReq` may then send its next request, which
+            abandons the last one.
         """
         inbox, machine = self._inbox, self._machine
         if not inbox:
@@ -538,8 +541,8 @@ class TlsDealer(DealerSessions, _LoopSocket):
             UsageError: The socket is closed, or a `TlsReq` has sent no request.
 
         Cancellation:
-            Loses no message. A `TlsReq` may then send its next request, which abandons the last
-            one.
+            Cancelling the call loses no message. A `TlsReq` may then send its next request, which
+            abandons the last one.
         """
         parts = await self.recv_multipart()
         return parts[0] if len(parts) == 1 else b"".join(parts)
@@ -552,8 +555,9 @@ class TlsDealer(DealerSessions, _LoopSocket):
 
     def _raise_unreported(self) -> None:
         super()._raise_unreported()
-        # Don't raise the same error twice. The last messages may have been retried in a new
-        # session, and failed for the reason that the application has already seen.
+        # Don't raise an error that the application's last call has raised. The last messages may
+        # have been retried in a new session, and failed for the reason that the application has
+        # already seen.
         if str(self._machine.error) != self._last_raised:
             self._machine.raise_at_end()
 
@@ -670,7 +674,7 @@ class TlsRouter(RouterSessions, _LoopSocket):
                 waits for no answer.
 
         Cancellation:
-            The message is not sent.
+            If the call is cancelled, the message is not sent.
         """
         if self._closed or self._behind:
             await self._catch_up()
@@ -702,7 +706,7 @@ class TlsRouter(RouterSessions, _LoopSocket):
                 waits for no answer.
 
         Cancellation:
-            The message is not sent.
+            If the call is cancelled, the message is not sent.
         """
         await self.send_multipart(peer, [data])
 
@@ -716,7 +720,7 @@ class TlsRouter(RouterSessions, _LoopSocket):
             UsageError: The socket is closed.
 
         Cancellation:
-            Loses no message.
+            Cancelling the call loses no message.
         """
         inbox = self._inbox
         if not inbox:
@@ -737,7 +741,7 @@ class TlsRouter(RouterSessions, _LoopSocket):
             UsageError: The socket is closed.
 
         Cancellation:
-            Loses no message.
+            Cancelling the call loses no message.
         """
         peer, parts = await self.recv_multipart()
         return peer, parts[0] if len(parts) == 1 else b"".join(parts)

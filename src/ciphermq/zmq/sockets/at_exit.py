@@ -39,8 +39,9 @@ to finish that close.
 """
 
 _LAST: Final = -1000
-"""The priority of our finaliser. It is lower than any of multiprocessing's own, so ours runs
-last.
+"""The priority of the finaliser that closes sockets in a child of multiprocessing.
+
+It is lower than any of multiprocessing's own, so ours runs last.
 """
 
 

@@ -36,12 +36,12 @@ from ciphermq.zmq.sockets.socket_io import End, configure, new_socket
 _log = get_logger("net.zmq")
 
 _SLOWEST: Final = 0.05
-"""Maximum interval in seconds between the thread's attempts to send."""
+"""Maximum interval in seconds between the background thread's attempts to send."""
 
 _NO_TAIL: Final = -1
 
 _Pause = tuple[threading.Event, float]
-"""The event that the thread waits for, and the timeout in seconds."""
+"""The event that the background thread waits for, and the timeout in seconds."""
 
 
 class BackgroundSocket(ABC):
@@ -51,9 +51,11 @@ class BackgroundSocket(ABC):
         self, kind: int, context: zmq.Context[Any] | None, end: Callable[..., End]
     ) -> None:
         self.socket = new_socket(kind, context)
-        """The ZeroMQ socket, for its options, and to bind and connect before the first message. Do
-        not poll, read or write it: the thread uses it too, and may have read the messages
-        already."""
+        """The ZeroMQ socket, for its options, and to bind and connect before the first message.
+
+        Do not poll, read or write it: the background thread uses it too, and may have read the
+        messages already.
+        """
         configure(self.socket)
         self._end = end(self.socket)
         self._process = os.getpid()
@@ -63,11 +65,13 @@ class BackgroundSocket(ABC):
         self._pushes = 0
         self._ticked = 0.0
         self._send_due = threading.Event()
-        """Set when the thread has to send the queued messages."""
+        """Set when the background thread has to send the queued messages."""
         self._tail_from = _NO_TAIL
         self._tail_delay = limits.ZMQ_TAIL_DELAY
         self._retries_slowly = False
-        """Whether the thread has backed off, because its last attempt could not send everything."""
+        """Whether the background thread has backed off, because its last attempt could not send
+        everything.
+        """
         self._woken = threading.Event()
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
@@ -78,8 +82,8 @@ class BackgroundSocket(ABC):
         self._close_finished = threading.Event()
         self._program_ends = False
         self._collected = False
-        """Whether the socket is being garbage-collected, so that `at_exit` takes over from the
-        thread.
+        """Whether the socket is being garbage-collected, so that the module `at_exit` sends its
+        last messages instead of the background thread.
         """
         self.socket.on_endpoint = weakref.WeakMethod(self._begin)
         leave_to_parent(self)
@@ -139,7 +143,7 @@ class BackgroundSocket(ABC):
         application."""
 
     def _is_idle(self) -> bool:
-        """Whether the thread has nothing to do until the application's next call."""
+        """Whether the background thread has nothing to do until the application's next call."""
         return False
 
     @abstractmethod
@@ -173,7 +177,7 @@ class BackgroundSocket(ABC):
             raise UsageError(why_closed(self._process))
 
     def _send_soon(self) -> None:
-        """Have the thread send the queued messages, if no other call does so soon."""
+        """Have the background thread send the queued messages, if no other call does so soon."""
         self._send_due.set()
         if self._thread is None:
             self._start_thread()
@@ -190,7 +194,10 @@ class BackgroundSocket(ABC):
     # --- the background thread ----------------------------------------------------------------
 
     def _run_step(self) -> _Pause | None:
-        """Run one step of the thread. Return what it waits for next, or None when it should end."""
+        """Run one step of the background thread.
+
+        Return what it waits for next, or None when it should end.
+        """
         if self._closed.is_set() or self._collected:
             return None
         if self._send_due.is_set():
@@ -222,8 +229,8 @@ class BackgroundSocket(ABC):
             else:
                 self._push()
                 if self._end.pending():
-                    # An acknowledgement may have arrived and opened the send window. The peer's own
-                    # window limits how many other messages this reads.
+                    # An acknowledgement may have arrived and opened the send window. Reading it
+                    # also reads the peer's other messages, but flow control limits how many.
                     self._end.take_in()
                     self._push()
             self._retries_slowly = self._end.pending()

@@ -75,7 +75,10 @@ class BlockingSocket(BackgroundSocket):
         """
         self._released = False
         self._left_at_close: tuple[int, str] | None = None
-        """The number of unacknowledged messages and the reason, until they are logged."""
+        """How many messages were unacknowledged at the close, and why.
+
+        It is None once a warning about them is logged.
+        """
         super().__init__(kind, context, end)
 
     def bind(self, address: str) -> None:
@@ -157,7 +160,8 @@ class BlockingSocket(BackgroundSocket):
             self._raise_at_end()
 
     def _send_at_exit(self) -> tuple[bool, bool]:
-        # Called from a signal handler, whose own thread holds the lock.
+        # If this thread is waiting inside a call, a signal handler has called this method. The
+        # interrupted call holds the lock, so nothing can be sent.
         if threading.get_ident() in self._waiting:
             return False, False
         return super()._send_at_exit()
@@ -173,7 +177,7 @@ class BlockingSocket(BackgroundSocket):
 
     def _shut(self, timeout: float) -> None:
         if os.getpid() != self._process:
-            return  # the socket belongs to the parent
+            return  # in a forked child, the socket belongs to the parent
         self._begin_close(timeout)
         try:
             with self._socket_lock:
@@ -184,7 +188,8 @@ class BlockingSocket(BackgroundSocket):
     def _begin_close(self, timeout: float) -> None:
         if self._close_deadline is None:
             self._close_deadline = time.monotonic() + timeout
-        # A thread that is waiting with the lock sees this, and releases the lock.
+        # A thread that holds the lock while it waits for messages sees this flag, and releases the
+        # lock.
         self._closed.set()
 
     def _finish_close(self) -> None:
@@ -238,8 +243,8 @@ class BlockingSocket(BackgroundSocket):
                 pause = min(pause, _RETRY)
             if end.awaits_peer():
                 self._socket_lock.wait(max(1, int(pause * 1000)))
-            # The inbox is full, but the acknowledgements come after unread messages, so keep
-            # reading.
+            # Keep reading even if too many received messages are waiting, because the
+            # acknowledgements come after the unread messages.
             if not self._may_read():
                 end.take_one()
             self._look(time.monotonic())
@@ -248,7 +253,8 @@ class BlockingSocket(BackgroundSocket):
         """Send what can be sent; the background thread sends the rest."""
         self._check_open()
         self._push()
-        if self._end.pending():  # the window is closed: an acknowledgement may have come
+        # Flow control holds messages back. Read, because an acknowledgement may have arrived.
+        if self._end.pending():
             self._end.take_in()
             self._push()
             if self._end.pending() and not self._send_due.is_set():
@@ -307,7 +313,8 @@ class BlockingSocket(BackgroundSocket):
         if self._thread is None:  # the background thread keeps sessions alive between calls
             self._start_thread()
         now = time.monotonic()
-        # If the check has read messages, return at once: the caller may be waiting for one of them.
+        # If checking the timeouts has read messages, return at once: the caller may be waiting for
+        # one of them.
         if now - self._ticked >= zmq_limits.ZMQ_TICK and self._look(now):
             self._answers = True
             return True
@@ -752,10 +759,10 @@ class TlsRouter(RouterSessions, BlockingSocket):
     def _wait_for_message(self, timeout: float | None) -> tuple[Peer, Parts]:
         with self._socket_lock:
             self._check_open()
-            # The application has taken all messages from this inbox. Acknowledge those in the state
-            # machine's inbox too. Otherwise a client's window could stay closed for as long as
-            # other clients keep sending. As a result, up to two windows of a client's messages may
-            # be stored here.
+            # If the application has taken all messages from `_inbox`, acknowledge those in the
+            # state machine's inbox too. Otherwise a client's flow-control window could stay closed
+            # for as long as other clients keep sending. As a result, up to two windows of a
+            # client's messages may be stored here.
             if not self._inbox:
                 self._machine.take()
             self._wait(self._has_message, timeout, lambda: "nothing came from any client in time")

@@ -1,8 +1,8 @@
 """A connection over ZeroMQ, which a `FrameConnection` uses in the same way as a TCP connection.
 
-Written bytes wait here until the session's window has capacity, and count as sent once the peer has
-acknowledged them. While the handler has paused reading, received messages are not acknowledged.
-That closes the peer's window, as in TCP.
+Written bytes wait here until the session's flow-control window has capacity, and count as sent once
+the peer has acknowledged them. While the handler has paused reading, received messages are not
+acknowledged. That closes the peer's window, as in TCP.
 """
 
 from __future__ import annotations
@@ -103,9 +103,9 @@ class ZmqTlsConnection(TlsConnection):
         return self._written - self.unsent
 
     def write(self, parts: Iterable[Buffer]) -> None:
-        """Encrypt and send as much as the window allows; the rest follows later."""
-        # Ignore writes after a bad TLS record. Until its `lost` is called, the handler may still be
-        # answering earlier data.
+        """Encrypt and send as much as flow control allows; the rest follows later."""
+        # Ignore writes after a bad TLS record. The handler may still be answering earlier data,
+        # because it hasn't been told yet that the connection is lost.
         if self._discarding or self._closing or self._pump.error is not None:
             return
         for part in parts:
@@ -117,7 +117,7 @@ class ZmqTlsConnection(TlsConnection):
             self.writable = False
 
     def pause_reading(self) -> None:
-        """Stop reading, which closes the peer's window."""
+        """Stop reading. The peer then gets no acknowledgements, and so soon stops sending."""
         self._reading = False
 
     def resume_reading(self) -> None:
@@ -166,7 +166,7 @@ class ZmqTlsConnection(TlsConnection):
         self._flow()
 
     def tick(self) -> None:
-        """Retry what could not be sent, and update the peer's window."""
+        """Retry what could not be sent, and acknowledge what has been processed."""
         if self._finishing:
             return
         while self._stuck and self._try(self._stuck[0]):
@@ -214,8 +214,9 @@ class ZmqTlsConnection(TlsConnection):
         return tuple(self.session.before[:-1])
 
     def _flow(self) -> None:
-        """Send as much as the window allows."""
-        # The connection is ending, possibly after a bad record, when nothing can be encrypted.
+        """Send as much as flow control allows."""
+        # Send nothing if the connection is ending. The cause may be a bad TLS record, after which
+        # nothing can be encrypted.
         if self._finishing:
             return
         session, plain = self.session, self._plain

@@ -28,12 +28,15 @@ ZMQ_YIELD_FROM: Final = 128 * limits.KIB
 send it while the next frame is encrypted."""
 
 ZMQ_SLOW_YIELD: Final = 0.0005
-"""A yield that takes longer than this gave the CPU to another program. ZeroMQ needs a third of this
-time for a megabyte."""
+"""If yielding the CPU takes longer than this many seconds, another program got the CPU.
+
+ZeroMQ needs a third of this time for a megabyte.
+"""
 
 ZMQ_YIELDS_SKIPPED: Final = 256
-"""Maximum yields to skip after repeated slow yields. At this maximum, yields cost one per cent of
-the time.
+"""The most times in a row that yielding the CPU is skipped after repeated slow yields.
+
+At this maximum, yields cost one per cent of the time.
 """
 
 

@@ -1,4 +1,4 @@
-"""Accepts the queue's clients over ZeroMQ: a session for each routing envelope and token."""
+"""Accepts the queue's clients over ZeroMQ: one TLS session for each route and session id."""
 
 from __future__ import annotations
 
@@ -179,7 +179,8 @@ class ZmqListener:
 
     def _failed(self, key: _Key, error: CipherMQError) -> None:
         connection = self._connections.get(key)
-        # Otherwise a newer handshake has displaced it, and that has been counted.
+        # If the connection is missing, it was dropped to make room for a newer handshake, and that
+        # has been counted already.
         if connection is not None:
             self._acceptor.failed(connection.peer, error)
 
@@ -188,7 +189,7 @@ class ZmqListener:
             self._acceptor.handshaking -= 1
 
     def _forget(self, key: _Key, connection: ZmqTlsConnection) -> None:
-        if self._connections.get(key) is connection:  # else it was forgotten already
+        if self._connections.get(key) is connection:  # else it was removed already
             del self._connections[key]
             self._handshake_done(key)
 

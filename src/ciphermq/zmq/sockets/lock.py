@@ -3,7 +3,7 @@
 A ZeroMQ socket is for one thread at a time, so the receiving thread holds the lock while it waits.
 It polls the socket and a pipe; a thread that wants to send writes to the pipe to request the lock.
 If several threads wait for messages, one holds the lock and the others queue. The queued threads
-send no request before their timeout, or they would wake each other forever.
+don't request the lock before their timeout, or they would wake each other forever.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class SocketLock:
 
     def ring(self) -> None:
         """Wake the thread that holds the lock while it waits for messages."""
-        # The pipe is full, so the holder will wake up anyway.
+        # If the pipe is full, the lock's holder will wake up anyway.
         with contextlib.suppress(BlockingIOError):
             os.write(self._ask, b"?")
 

@@ -38,7 +38,8 @@ class ZmqReader:
 
     def send(self, frames: list[Buffer]) -> None:
         """Send a message, whole or not at all; raises `zmq.ZMQError` as ZeroMQ does."""
-        # Schedule the check first, because even a failed send resets the descriptor.
+        # Schedule a read first. Even a failed send clears the descriptor's edge-triggered signal,
+        # so a waiting message could be missed.
         self._look_soon()
         write(self.sock, frames)
 

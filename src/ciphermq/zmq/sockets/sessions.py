@@ -60,7 +60,7 @@ class ClientNames:
         self.tls = tls
 
     def look(self) -> None:
-        """Let a context that watches its CRLs check them for changes."""
+        """Let the TLS context check its CRL file for changes, if it is a context that does so."""
         if (look := getattr(self.tls, "look_if_due", None)) is not None:
             look()
 

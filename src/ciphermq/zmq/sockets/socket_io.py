@@ -45,8 +45,9 @@ _recv = zmq.backend.Socket.recv
 _get = zmq.backend.Socket.get
 
 _CATCH_UP: Final = 64
-"""Maximum batches of `ZMQ_TAKE` messages in one catch-up, so that a flood can't starve the timeout
-checks."""
+"""Maximum batches of `ZMQ_TAKE` messages that are read before the timeouts are checked, so that a
+flood can't starve the timeout checks.
+"""
 
 _UNUSED_LINGER: Final = 100
 """The LINGER in milliseconds for a session that has carried no message, and only has to send its
@@ -165,8 +166,9 @@ def new_socket(kind: int, context: zmq.Context[Any] | None = None) -> RawSocket:
 
 
 def new_token() -> bytes:
-    """Return a new session token. It is random, because an attacker who guessed it could end the
-    session.
+    """Return a token that identifies a new session.
+
+    It is random, because an attacker who guessed it could end the session.
     """
     return secrets.token_bytes(TOKEN_SIZE)
 
@@ -235,8 +237,8 @@ def write(sock: zmq.Socket[bytes], frames: list[Buffer]) -> None:
     last = len(frames) - 1
     for at, frame in enumerate(frames):
         flags = NOBLOCK if at == last else _MORE
-        # Copy the frame: otherwise pyzmq tracks when ZeroMQ has finished with it, which costs a
-        # switch of threads for every frame.
+        # Let pyzmq copy the frame. Otherwise it tracks when ZeroMQ has finished with it, which
+        # costs a switch of threads for every frame.
         _send(sock, frame, flags)
 
 
@@ -273,7 +275,7 @@ class _SocketIO:
         self._next_ack_request = 0.0
 
     def end_ack_wait(self) -> None:
-        """Note that a drain is over, and the socket stays open."""
+        """Note that `drain` has stopped waiting for acknowledgements, and the socket stays open."""
 
     def request_acks(self) -> float:
         """Have the next `push` ask for acknowledgements, if that is due. Return the seconds until
@@ -414,7 +416,9 @@ class DealerIO(_SocketIO):
 
     def tick(self) -> None:
         for frames in self.machine.tick(time.monotonic()):
-            if not self._stuck:  # don't overtake stuck messages; a later `tick` will repeat these
+            # Don't overtake messages that wait for room in ZeroMQ's queue. A later `tick` repeats
+            # what is skipped here.
+            if not self._stuck:
                 self._sent(frames)
 
     def end_sessions(self) -> None:
