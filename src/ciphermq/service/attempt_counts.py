@@ -1,12 +1,14 @@
-"""A failing message's row in the service's database, which counts its attempts.
+"""Counts a failing message's delivery attempts, in a row of the service's database.
 
-The broker can't count its attempts: the sender sends copies of it while it is retried, and each
-copy would have a count of its own. A process can't either, since the message may end it, and
-replicas take turns. A message that succeeds at its first delivery gets no row.
+The broker can't count these attempts: the sender resends the message while it is being retried, and
+each copy would have a count of its own. A process can't count them in memory either, since the
+message may crash the process, and the next attempt may go to another replica. A message that
+succeeds at its first delivery gets no row.
 
-A further copy of a rejected message becomes a dead letter too, without a call. It is never deleted:
-the first dead letter may have been purged, or lost in a restore. Each dead letter has a row of its
-own besides, so that its return is known as a redrive.
+A further copy of a rejected message becomes a dead letter too, without a handler call. Such a copy
+is never just deleted, because the first dead letter may have been purged, or lost in a restore.
+Each dead letter also gets a row of its own, so that the service recognises a redrive when that copy
+returns.
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ from ciphermq.client.receiving.settlements import Disposition, Settlement
 from ciphermq.protocol.retry_policy import Reject, RetryPolicy, backoff
 
 SERVICE_HISTORY: Final = 30 * limits.DAY  # limit
-"""How long a service remembers a message's failures and its rejection. A later copy is handled
-anew."""
+"""How long a service remembers a message's failures and its rejection. A copy that arrives later is
+handled like a new message.
+"""
 
 SCHEMA: Final = (
     """
@@ -39,7 +42,7 @@ SCHEMA: Final = (
     CREATE INDEX ciphermq_service_attempts_age ON ciphermq_service_attempts (at_ms)
     """,
 )
-"""The same in SQLite and in PostgreSQL."""
+"""The table's migrations, which are the same in SQLite and in PostgreSQL."""
 
 _EXISTS: Final = "SELECT 1 FROM ciphermq_service_attempts WHERE message = $1::text"
 _DELETE: Final = "DELETE FROM ciphermq_service_attempts WHERE message = $1::text"
@@ -49,20 +52,24 @@ FURTHER_COPY: Final = settlements.reject("rejected-before", "another copy of it 
 
 class _Row(NamedTuple):
     failures: int = 0
-    """Calls that have raised."""
+    """How many calls have raised an error."""
     unfinished: int = 0
-    """Consecutive calls that have timed out, have ended with their process, or are running."""
+    """How many calls in a row have timed out, have ended with their process, or are still
+    running.
+    """
     rejected: int = 0
     last_copy: str = ""
-    """The batch that had the last call, or that was rejected first."""
+    """The batch id of the copy that was last given to the handler, or that was rejected first."""
     at_ms: int = 0
 
 
 class CrashIsolation:
-    """Lets a process run only one of the messages that have often been in a crash.
+    """Lets a process run only one poison-message candidate at a time: a message that was running
+    during several crashes.
 
-    Otherwise a slow message would be retried beside the poison message each time, and be rejected
-    with it. The broker isolates them only within one queue. Threads may share this.
+    Otherwise a slow but harmless message would be retried beside the poison message each time, and
+    be rejected with it. The broker isolates such messages only within one queue. This class is
+    thread-safe.
     """
 
     def __init__(self) -> None:
@@ -71,8 +78,11 @@ class CrashIsolation:
         self._until = 0.0
 
     def admits(self, message: Message, timeout: float) -> bool:
-        """Whether this message may run now. If so, no other may until it is settled, or until its
-        timeout: a receiver that fails leaves its messages unsettled."""
+        """Return whether this candidate may run now.
+
+        If so, other candidates must wait until this message is settled, or for `timeout` seconds.
+        The timeout is needed because a receiver that fails leaves its messages unsettled.
+        """
         with self._lock:
             now = clock.source.monotonic()
             if self._running is None or self._running.settled or now > self._until:
@@ -81,10 +91,12 @@ class CrashIsolation:
 
 
 class MessageHistory:
-    """The operations on the row of one delivered copy. Each needs a transaction of its own."""
+    """The database operations on a message's attempt counts, for one delivered copy. Each operation
+    needs a transaction of its own.
+    """
 
     def __init__(self, queue: str, message: Message, max_tries: int | None = None) -> None:
-        """`max_tries`: the queue's present limit, if that is known."""
+        """Create the history. `max_tries` is the queue's current limit on attempts, if known."""
         origin = message.origin
         self._message = message
         self._key = f"{queue} {message.sender} {message.id} {origin.digest[:8].hex()}"
@@ -92,25 +104,30 @@ class MessageHistory:
         self._dead_letter_key = f"{self._key} {self._copy}"
         self._policy = RetryPolicy(queue, max_tries or origin.max_tries)
         self.earlier_failures = 0
-        """The message's failed calls before this one, once `end` has run."""
+        """How many calls for this message failed before the current one. `end` sets this."""
 
     def exists(self) -> Operation[bool]:
-        """Whether the message has a row. This only reads."""
+        """Return whether the message has a row. This only reads."""
         return bool((yield Sql(_EXISTS, self._key)))
 
     def begin(self, timeout: float, isolation: CrashIsolation) -> Operation[Settlement | None]:
-        """Record that a call begins, or return what to do instead."""
+        """Record that a call begins and return None, or return the settlement to apply instead of
+        calling the handler.
+        """
         if (row := (yield from self._lock())) is None:
             return (yield from self._dead_letter(FURTHER_COPY))
         verdict = self._policy.after(row.unfinished, timed_out=True)
         exhausted = isinstance(verdict, Reject)
         is_other = row.last_copy not in ("", self._copy)
         pause = backoff(row.failures + row.unfinished)
-        if is_other or row.unfinished:  # this delivery has had no back-off
-            # The other copy's last call may still succeed.
+        # Another copy's delivery, or one that follows an unfinished call, has not waited for a
+        # backoff.
+        if is_other or row.unfinished:
+            # The other copy's last call may still succeed, so a rejection also waits for that
+            # call's timeout.
             longest = pause + (timeout if exhausted and is_other else 0)
             left = longest - (now_ms() - row.at_ms) / 1000
-            if 0 < left <= longest:  # more: a clock is wrong
+            if 0 < left <= longest:  # more than `longest` means that a clock is wrong
                 return settlements.release(min(left, pause))
         if isinstance(verdict, Reject):
             return (yield from self._reject(settlements.reject(verdict.reason)))
@@ -121,9 +138,10 @@ class MessageHistory:
         return None
 
     def end(self, requested: Settlement) -> Operation[Settlement]:
-        """Record a call that has ended without a commit, and return what to do."""
+        """Record a call that has ended without a commit, and return how to settle the message."""
         if (row := (yield from self._lock())) is None:
-            # A release may be an outage's, which makes no dead letter. Its next delivery does.
+            # The message was rejected before. But a release may be due to an outage, which must not
+            # make a dead letter. So the copy is only rejected at its next delivery.
             is_released = requested.action is Disposition.RELEASE
             return requested if is_released else (yield from self._dead_letter(FURTHER_COPY))
         self.earlier_failures = row.failures
@@ -138,11 +156,13 @@ class MessageHistory:
         return settlements.release(verdict.delay)
 
     def forget(self) -> Operation[None]:
-        """The message is done, so the Inbox filters its copies."""
+        """Delete the row of a message that is done. From now on the Inbox filters its copies."""
         yield Sql(_DELETE, self._key)
 
     def _lock(self) -> Operation[_Row | None]:
-        """The row; None if this is a further copy of a rejected message."""
+        """Lock and return the message's row, which is created if needed. Return None if this
+        delivery is a further copy of a rejected message.
+        """
         yield Sql(
             "INSERT INTO ciphermq_service_attempts VALUES ($1::text, 0, 0, 0, '', $2::bigint)"
             " ON CONFLICT (message) DO UPDATE SET at_ms = ciphermq_service_attempts.at_ms",
@@ -154,15 +174,15 @@ class MessageHistory:
             " FROM ciphermq_service_attempts WHERE message = $1::text",
             self._key,
         )
-        if not (row := _Row(*found)).last_copy:  # the table grows only here
+        if not (row := _Row(*found)).last_copy:  # a new row: prune whenever the table grows
             yield from prune()
         if was_dead_letter := (yield Sql(_EXISTS, self._dead_letter_key)):
             yield Sql(_DELETE, self._dead_letter_key)
         if not row.rejected:
             return row
-        # 2.0.0b3 names its one dead letter only in `last_copy`.
+        # Release 2.0.0b3 stores no row for a dead letter, and names it only in `last_copy`.
         is_redriven = was_dead_letter or row.last_copy == self._copy
-        return _Row() if is_redriven else None  # a redrive gives all attempts again
+        return _Row() if is_redriven else None  # a redrive resets the counts
 
     def _reject(self, rejection: Settlement) -> Operation[Settlement]:
         yield from self._store(_Row(rejected=1))
@@ -187,6 +207,6 @@ class MessageHistory:
 
 
 def prune() -> Operation[None]:
-    """Delete the rows that are too old."""
+    """Delete the rows that are older than `SERVICE_HISTORY`."""
     before_ms = now_ms() - SERVICE_HISTORY * 1000
     yield Sql("DELETE FROM ciphermq_service_attempts WHERE at_ms < $1::bigint", before_ms)

@@ -1,4 +1,6 @@
-"""A borrowed connection, and the transactions in which the application gets it."""
+"""Wraps a connection from a pool or an ORM, and opens the transactions in which the application
+uses it.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +23,23 @@ from ciphermq.client.database.operations import Operation, perform, perform_asyn
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES
 
 APPLICATION = ApplicationSide(TABLES)
-"""Only begins and ends transactions, so all services can share it."""
+"""Begins and ends transactions on the application's connections. It does nothing else, so all
+services can share it.
+"""
 
 Begin = Callable[[Any], AbstractContextManager[object]]
-"""Makes a guarded transaction on a connection, without an Inbox's entry."""
+"""A function that opens a guarded transaction on a connection, without writing an Inbox entry."""
 
 
 def begin_in_postgres(connection: object) -> AbstractContextManager[object]:
-    """PostgreSQL's `Begin`."""
+    """Open a guarded transaction without an Inbox entry. This is the `Begin` for PostgreSQL."""
     return APPLICATION.transaction(connection, has_entry=False)
 
 
 class BorrowedConnection:
-    """A connection that the application gets as it is. Each block yields the application's `db`."""
+    """A connection that is handed to the application unwrapped. The transaction and savepoint
+    methods yield it as the application's `db`.
+    """
 
     def __init__(self, connection: Any, *, is_async: bool = False) -> None:
         self.connection = connection
@@ -42,18 +48,20 @@ class BorrowedConnection:
         """Whether the pool must close the connection, since its state is not known."""
 
     def raw(self) -> Any:
-        """The driver's connection, while a transaction is open."""
+        """Return the underlying connection of the database driver. A transaction must be open."""
         blocking = getattr(self.connection, "sync_session", self.connection)
         driver = driver_of(getattr(blocking, "sync_connection", blocking))
         return private_attributes.driver_connection(driver.raw())
 
     def check_driver(self) -> None:
-        """Raise `InboxError` if the guard can't hook this version of the driver."""
+        """Raise `InboxError` if the transaction guard doesn't support this version of the
+        driver.
+        """
         raw = self.raw()
         guard_hooks.hooks_for(failures.library(raw), type(raw))
 
     def perform(self, operation: Operation[None], *, prepare: bool = False) -> None:
-        """Run an operation that needs none of our tables."""
+        """Run an operation on this connection. The operation must not need CipherMQ's tables."""
         perform(operation, cast("BlockingDriver", driver_of(self.connection, prepare)).execute)
 
     async def perform_async(self, operation: Operation[None]) -> None:
@@ -62,7 +70,9 @@ class BorrowedConnection:
 
     @contextmanager
     def part(self) -> Iterator[BorrowedConnection]:
-        """The connection for one of several calls in a transaction. It has its own `committed`."""
+        """Yield the connection for one of several calls that share a transaction, and reset its
+        options afterwards. The caller must call `committed` on each yielded object.
+        """
         options = self._options
         yield self
         for owner, name, value in options:
@@ -70,13 +80,17 @@ class BorrowedConnection:
 
     @cached_property
     def _options(self) -> list[tuple[object, str, object]]:
-        """What a call may set on the connection itself, as the first call has found it."""
+        """The connection's attributes that a handler may change, as (owner, name, value), with the
+        values from before the first call.
+        """
         owner = getattr(self.connection, "sync_connection", self.connection)
         names = private_attributes.CONNECTION_OPTIONS
         return [(owner, name, getattr(owner, name)) for name in names if hasattr(owner, name)]
 
     def working(self) -> AbstractContextManager[Any]:
-        """A block inside a transaction that was begun on `connection`."""
+        """Return a block that yields `db`, inside a transaction that is already open on
+        `connection`.
+        """
         return nullcontext(self.connection)
 
     def working_async(self) -> AbstractAsyncContextManager[Any]:
@@ -84,21 +98,23 @@ class BorrowedConnection:
         return nullcontext(self.connection)
 
     def has_hooks(self) -> bool:
-        """Whether `committed` would run code of the application's."""
+        """Return whether `committed` would run code of the application's."""
         return False
 
     def committed(self) -> None:
-        """The transaction around `working` has been committed."""
+        """Run whatever must follow the commit of the transaction around `working`."""
 
     async def committed_async(self) -> None:
         """Do what `committed` does, on an asynchronous connection."""
 
     def failed(self) -> None:
-        """An error has ended the connection's use. Does nothing after `committed`."""
+        """Clean up after an error has ended the connection's use. Does nothing after
+        `committed`.
+        """
 
     @contextmanager
     def transaction(self, begin: Begin = begin_in_postgres) -> Iterator[Any]:
-        """A transaction without an Inbox's entry."""
+        """Yield `db` inside a new transaction that writes no Inbox entry."""
         with begin(self.connection):
             yield self.connection
 
@@ -110,7 +126,7 @@ class BorrowedConnection:
 
     @contextmanager
     def savepoint(self) -> Iterator[Any]:
-        """A savepoint inside `working` or `transaction`."""
+        """Yield `db` inside a savepoint. Call this within `working` or `transaction`."""
         with APPLICATION.savepoint(self.connection):
             yield self.connection
 
@@ -122,10 +138,12 @@ class BorrowedConnection:
 
 
 class BorrowedDjangoConnection(BorrowedConnection):
-    """This thread's connection of Django's."""
+    """Django's connection for the current thread."""
 
     _hooks: tuple[object, ...] = ()
-    """The `on_commit` hooks of a `part`. Django would run them outside of their call's context."""
+    """The `on_commit` hooks that were added during a `part`. They are taken from Django, which
+    would run them outside of their call's context.
+    """
 
     @contextmanager
     def part(self) -> Iterator[BorrowedConnection]:
@@ -146,7 +164,9 @@ class BorrowedDjangoConnection(BorrowedConnection):
             self.connection.run_and_clear_commit_hooks()
 
     def transaction(self, begin: Begin = begin_in_postgres) -> AbstractContextManager[Any]:  # type: ignore[override]
-        """Inside a view's atomic block this is a savepoint, as `atomic` is."""
+        """Open a transaction, or a savepoint if a view's atomic block is already open, as Django's
+        `atomic` does.
+        """
         is_inside = not self.connection.get_autocommit()
         return self.savepoint() if is_inside else super().transaction(begin)
 
@@ -155,5 +175,5 @@ class BorrowedDjangoConnection(BorrowedConnection):
         db = self.connection
         with import_module("django.db.transaction").atomic(db.alias):
             yield db
-            if db.needs_rollback:  # Django would roll back without an error
+            if db.needs_rollback:  # Django would roll back silently, so raise an error
                 raise guard.broken()

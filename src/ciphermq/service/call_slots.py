@@ -22,21 +22,22 @@ from ciphermq._common import clock, threads
 from ciphermq._common.telemetry import get_logger
 
 SERVICE_SPARE_CALLS: Final = 3  # limit
-"""The calls that a service's handlers without a `concurrency` share on PostgreSQL. Each of those
-handlers also has one call of its own."""
+"""How many extra concurrent calls a service's handlers without a `concurrency` share on PostgreSQL.
+Each of those handlers can also run one call of its own.
+"""
 
 SERVICE_FEWER_CALLS: Final = 5.0  # limit
 """How long a service runs fewer calls after PostgreSQL has refused a connection, before it tries
 more again."""
 
 _DOUBLINGS: Final = 20
-"""Steps of growth after which the limit is above any `concurrency`."""
+"""After this many doublings, the limit is above any `concurrency` and counts as lifted."""
 
 _log = get_logger("client")
 
 
 class NoConnection(Exception):
-    """A call has got no connection, which is never its message's fault."""
+    """A handler call could not get a database connection. This is never the message's fault."""
 
     def __init__(self, error: Exception) -> None:
         super().__init__()
@@ -53,7 +54,7 @@ def most_calls(concurrencies: Iterable[int | None]) -> int:
 
 
 class HandlerSlots:
-    """The slots that one handler occupies. The lock of `CallSlots` guards the count."""
+    """Counts the slots that one handler occupies. The lock of `CallSlots` guards the count."""
 
     def __init__(self, *, uses_spare: bool) -> None:
         self.uses_spare = uses_spare
@@ -82,7 +83,7 @@ class CallSlots:
 
     @property
     def limit(self) -> float:
-        """The most calls for which the database is thought to have connections."""
+        """How many concurrent calls the database is estimated to have connections for."""
         age = clock.source.monotonic() - self._grows_at
         if age > _DOUBLINGS:
             return math.inf
@@ -114,7 +115,7 @@ class CallSlots:
             return admission
 
     def leave(self, handler: HandlerSlots, admission: Future[None] | None) -> None:
-        """Undo the `enter` that has returned `admission`."""
+        """Free a call's slot, or stop waiting for one. `admission` is what `enter` returned."""
         with self._lock:
             if admission is None or admission.done():
                 self._vacate(handler)
@@ -134,7 +135,7 @@ class CallSlots:
             return has_others
 
     def admit_waiting(self) -> None:
-        """Use the slots that the limit's growth has added."""
+        """Admit waiting calls, if the limit has grown since they arrived."""
         with self._lock:
             self._admit()
 

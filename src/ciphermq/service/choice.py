@@ -21,15 +21,19 @@ if TYPE_CHECKING:
     from ciphermq.service.orm.sources import OrmSource
 
 _KEPT: Final = 4
-"""Databases that are kept for one service. A test suite may make an engine for each test."""
+"""How many `ServiceDatabase` objects are cached for one service. The cache is bounded because a
+test suite may create an engine for each test.
+"""
 
 _NAMES: Final = {"mysql": "MySQL", "mariadb": "MariaDB (MySQL)", "oracle": "Oracle"}
 
 _LOGIN: Final = re.compile(r"(//)?[^/:]+:[^/]*@[^/]+/")
-"""The beginning of a URL that has lost its scheme."""
+"""Matches `user:password@host/`, the beginning of a URL that lacks its scheme."""
 
 _UNLIKE_A_FILE: Final = re.compile(r"psql\s|\$|\{\{|[A-Z_]+_UR[IL]$|[\w.-]+:\d+$")
-"""A provider's command, a variable that nothing has expanded, or a host with its port."""
+"""Matches values that are unlikely to be file names: a `psql` command, an unexpanded variable, or
+`host:port`.
+"""
 
 _log = get_logger("client")
 
@@ -40,7 +44,9 @@ def chooser(
     receipts: Receipts,
     on_connect: Sequence[Callable[[Any], object]],
 ) -> Callable[[], ServiceDatabase]:
-    """A function that returns the database for which `where` stands at the time of its call."""
+    """Return a function that gives the `ServiceDatabase` for `where`, the service's `database`
+    argument. An ORM's engine is looked up anew at each call.
+    """
     if (path := _sqlite_file(where)) is not None:
         file = SqliteFileDatabase(path, identity, receipts, on_connect)
         return lambda: file
@@ -76,7 +82,7 @@ def _unsupported(vendor: str) -> UsageError:
 
 
 def _sqlite_file(where: object) -> Path | None:
-    """The file that `where` names; None if it is no file's name."""
+    """Return the SQLite file that `where` names, or None if `where` is not a file name."""
     if isinstance(where, str):
         where = where.strip().removeprefix("sqlite:///")
         if (url := re.match(r"(\w+)[\w+]*://", where)) and url[1] in _NAMES:
@@ -89,7 +95,8 @@ def _sqlite_file(where: object) -> Path | None:
     if not path.name or path.name == ":memory:":
         raise UsageError("`database` must name a file: a database in memory would lose messages")
     lacks_scheme = _LOGIN.match(str(path)) and not path.parent.is_dir()
-    # Errors about a file would quote the password.
+    # A mistyped PostgreSQL URL must not be taken for a file name, because errors about that file
+    # would quote the password.
     if lacks_scheme or re.search(r"postgres(ql)?(\+\w+)?:/", str(path)):
         raise UsageError(
             "give PostgreSQL's URL as text that begins with postgresql://, without `psql`, `jdbc:` "

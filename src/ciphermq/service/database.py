@@ -37,45 +37,54 @@ _log = get_logger("client")
 
 
 class CannotShare(Exception):
-    """A call has done something for which it needs a transaction of its own."""
+    """A handler call has done something that it can't do in a transaction shared with other
+    calls.
+    """
 
 
 class SharedTransaction(ABC):
-    """A transaction for several messages. It completes the first `count` of them."""
+    """One transaction for the calls of several messages. Its commit marks the first `count`
+    messages as done.
+    """
 
     def __init__(self) -> None:
         self.count = 0
-        """Calls that have returned."""
+        """How many calls have returned without an error."""
         self.ends_because = ""
-        """For the log: what a call has left behind that would reach the next call, if anything."""
+        """Why no further call may join the transaction, or empty if one may. The text is for the
+        log, and names state that a call has left behind.
+        """
 
     @abstractmethod
     def call(self) -> AbstractContextManager[Any]:
-        """The `db` of the next message's call."""
+        """Return a block that yields the `db` for the next message's call."""
 
     @abstractmethod
     def call_async(self) -> AbstractAsyncContextManager[Any]:
-        """The asynchronous `db` of the next message's call."""
+        """Do what `call` does, on an asynchronous connection."""
 
 
 class ServiceDatabase(ABC):
-    """Making one opens nothing. Any thread may call it, and plain methods may block."""
+    """A service's database. Creating this object opens nothing. Any thread may call its methods,
+    and those that are not async may block.
+    """
 
     is_local: ClassVar[bool]
-    """Whether only processes on this machine can share its Inbox."""
+    """Whether only processes on this machine can share the database's Inbox."""
 
     def __init__(self, identity: Callable[[], Identity], receipts: Receipts) -> None:
         self.identity = identity
         self.receipts = receipts
         self.call_slots = CallSlots()
         self._sends = 0
-        """Changes with each message that is added."""
+        """Counts the messages added to the Outbox, so that `waking_relay` can notice new ones."""
         self._warned: set[str] = set()
 
     @contextmanager
     def waking_relay(self) -> Iterator[None]:
-        """A block with a transaction, after which the relay is woken if a message was added. That
-        may have been another transaction's, which does no harm."""
+        """Wrap a transaction, and wake the relay afterwards if a message was added meanwhile. If
+        another transaction added the message, the extra wake-up does no harm.
+        """
         before = self._sends
         yield
         if self._sends != before:
@@ -86,48 +95,57 @@ class ServiceDatabase(ABC):
         """Wake the active relay if it is in this process. This doesn't block."""
 
     def enclosing(self, borrowed: object) -> AbstractContextManager[None]:
-        """The block of a handler, whose transaction `Service.transaction` joins."""
+        """Return a block in which `Service.transaction` joins the handler's transaction on
+        `borrowed`.
+        """
         outside_writes.watch_django()
         return enclosing.EnclosingTransaction(self, borrowed, self._warned)
 
     @abstractmethod
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
-        """Raise `UsageError` if such a function can't get a connection."""
+        """Raise `UsageError` if the database can't provide connections for a handler or an
+        `on_start` function of this kind.
+        """
 
     def slots(self, concurrency: int | None) -> int:
         """Return how many calls of a handler with this `concurrency` can run at a time."""
         return 1
 
     def check_login(self, refusal: Exception | None) -> None:  # noqa: B027 - SQLite has no login
-        """Raise if a new login shows that waiting won't end an outage. `refusal`: why a call has
-        got no connection."""
+        """Try a new login, and raise if its error shows that waiting won't end the outage.
+        `refusal` is the error with which a call failed to get a connection, if any.
+        """
 
     def check_not_replaced(self) -> None:  # noqa: B027 - PostgreSQL has no file on this machine
         """Raise `InboxError` if the database's file was deleted, moved or replaced since `open`."""
 
     @abstractmethod
     def open(self) -> OutboxStore[Any]:
-        """Make or check the tables, and return the Outbox for a relay."""
+        """Create or check the tables, and return the Outbox for a relay."""
 
     @abstractmethod
     def pooling(self, size: int) -> AbstractAsyncContextManager[object]:
-        """Keep connections for `size` concurrent calls, and close all at the block's end."""
+        """Return a block that keeps connections for `size` concurrent calls, and closes them at its
+        end.
+        """
 
     @abstractmethod
     def read(self, operation: Operation[T]) -> T:
-        """Perform an operation on the Outbox's tables that changes nothing."""
+        """Perform a read-only operation on the Outbox's tables."""
 
     @abstractmethod
     def update_history(self, operation: Operation[T]) -> T:
-        """Commit an operation of `attempt_counts`. Raises `InboxError`."""
+        """Perform an operation of `attempt_counts` in its own transaction. Raises `InboxError`."""
 
     @abstractmethod
     def inbox(self) -> AbstractContextManager[Any]:
-        """The Inbox for a receiver in this thread."""
+        """Return a block that yields the Inbox for a receiver in this thread."""
 
     @abstractmethod
     def prune_inbox(self, remember: float) -> AsyncIterator[int]:
-        """Delete older entries in short steps, and yield how many each step has deleted."""
+        """Delete Inbox entries older than `remember` seconds in short steps, and yield how many
+        each step has deleted.
+        """
 
     @abstractmethod
     def handler_transaction(self, inbox: Any, call: HandlerCall) -> AbstractContextManager[Any]:
@@ -154,20 +172,25 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def transaction(self, *, alone: bool = False) -> AbstractContextManager[Any]:
-        """A connection inside a transaction. Those that are `alone` wait for each other, and are
-        `enclosing`."""
+        """Return a block that yields a connection inside a transaction.
+
+        Transactions with `alone` run one at a time, and `Service.transaction` joins them as it
+        joins a handler's transaction.
+        """
 
     @abstractmethod
     def transaction_async(self, *, alone: bool = False) -> AbstractAsyncContextManager[Any]:
-        """An asynchronous connection inside a transaction."""
+        """Do what `transaction` does, on an asynchronous connection."""
 
     @abstractmethod
     def savepoint(self, borrowed: Any) -> AbstractContextManager[Any]:
-        """A connection inside a savepoint of the transaction that `enclosing` was given."""
+        """Return a block that yields a connection inside a savepoint. `borrowed` is the object that
+        was passed to `enclosing`.
+        """
 
     @abstractmethod
     def savepoint_async(self, borrowed: Any) -> AbstractAsyncContextManager[Any]:
-        """An asynchronous connection inside such a savepoint."""
+        """Do what `savepoint` does, on an asynchronous connection."""
 
     @abstractmethod
     def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
@@ -179,7 +202,9 @@ class ServiceDatabase(ABC):
 
 
 def claim_outbox(name: str, remedy: str) -> Operation[None]:
-    """Record whose Outbox this is. It has one active relay, which sends only its own rows."""
+    """Record that the Outbox belongs to the service `name`, or raise `UsageError` if it belongs to
+    another. An Outbox has only one active relay, which sends only its own service's messages.
+    """
     owners = [row[0] for row in (yield Sql("SELECT name FROM ciphermq_outbox_sender"))]
     if not owners:
         yield Sql(
@@ -228,7 +253,9 @@ def log_failed_hook(message: Message, error: Exception) -> None:
 
 
 def is_unavailable(error: BaseException) -> bool:
-    """Whether an error of the Inbox or the Outbox can end without a change to the service."""
+    """Return whether an error of the Inbox or the Outbox can end without a change to the
+    service.
+    """
     if not isinstance(error, InboxError | StoreError):
         return False
     causes = failures.causes(error)

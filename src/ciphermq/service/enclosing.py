@@ -1,6 +1,7 @@
-"""The handler's transaction around the running code, which `Service.transaction` joins.
+"""Tracks the handler's open transaction, so that `Service.transaction` can join it.
 
-A helper that began a transaction of its own would commit at each attempt of the message.
+If a function that the handler calls began a separate transaction, that transaction would commit
+again at each delivery attempt.
 """
 
 from __future__ import annotations
@@ -20,18 +21,20 @@ _log = get_logger("client")
 
 
 class EnclosingTransaction:
-    """A handler's or an `on_start` function's transaction. Tasks that it starts see it too."""
+    """The open transaction of a handler or an `on_start` function. Tasks that the function starts
+    inherit it through a context variable.
+    """
 
     def __init__(self, database: object, borrowed: Any, warned: set[str]) -> None:
         self.database = database
         self.borrowed = borrowed
-        """What the database needs for a savepoint."""
+        """The connection object to pass to the database's `savepoint`."""
         self.is_open = True
         self._warned = warned
         self._owner = thread_and_task()
 
     def __enter__(self) -> None:
-        """Become the `present` one."""
+        """Make this the transaction that `present` returns."""
         self._token = _present.set(self)
 
     def __exit__(self, *_: object) -> None:
@@ -40,11 +43,15 @@ class EnclosingTransaction:
 
     @property
     def is_callers(self) -> bool:
-        """Whether it belongs to this thread or task. Others can't share its connection."""
+        """Whether the current thread or task began the transaction. No other may use its
+        connection.
+        """
         return self._owner == thread_and_task()
 
     def warn_of_outside_write(self, remedy: str) -> None:
-        """Log the remedy, once for each run of the service."""
+        """Warn that a handler writes outside its transaction. Each remedy is logged once per
+        run.
+        """
         if remedy not in self._warned:
             self._warned.add(remedy)
             _log.warning(_OUTSIDE, remedy=remedy)
@@ -54,6 +61,6 @@ _present: ContextVar[EnclosingTransaction | None] = ContextVar("ciphermq_enclosi
 
 
 def present() -> EnclosingTransaction | None:
-    """The open transaction of the handler that has called or started this code."""
+    """Return the open transaction of the handler that has called or started this code, or None."""
     found = _present.get()
     return found if found is not None and found.is_open else None

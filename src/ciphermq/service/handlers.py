@@ -27,11 +27,15 @@ SERVICE_MAX_CONCURRENCY: Final = 1000  # limit
 """The highest `concurrency` of a service's handler. Each call has a connection to PostgreSQL."""
 
 SERVICE_MAX_BATCH: Final = 1024  # limit
-"""The highest `batch` of a service's handler. One failure repeats that many calls."""
+"""The highest `batch` of a service's handler. If one call fails, all calls of its batch are
+repeated.
+"""
 
 
 class ReturnsCoroutine(Exception):
-    """The `async def` inside a plain wrapper has not run, and needs an async call."""
+    """A plain wrapper has returned the coroutine of an `async def` without running it, so the
+    function must be called as an async one.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,12 +57,12 @@ class HandlerDefinition:
 
     @property
     def name(self) -> str:
-        """The function's name, for errors and the log."""
+        """Return the function's name, for errors and the log."""
         return name_of(self.function)
 
     @property
     def routes(self) -> list[tuple[str, str]]:
-        """The signed routes that lead to its queue."""
+        """The (exchange, routing key) pairs that a message for this handler may be signed for."""
         if self.binding is None:
             return [("", self.queue)]
         exchange, key = self.binding
@@ -91,7 +95,7 @@ def define(
     slots = None if concurrency is None else arguments.count("concurrency", concurrency, 1)
     if slots is not None and slots > SERVICE_MAX_CONCURRENCY:
         raise arguments.wrong("concurrency", f"at most {SERVICE_MAX_CONCURRENCY}", concurrency)
-    if isinstance(batch, bool):  # True would count as 1
+    if isinstance(batch, bool):  # `batch=True` would silently mean 1
         raise arguments.wrong("batch", "a number of messages, such as 64", batch)
     if (together := arguments.count("batch", batch, 1)) > SERVICE_MAX_BATCH:
         raise arguments.wrong("batch", f"at most {SERVICE_MAX_BATCH}", batch)
@@ -129,7 +133,9 @@ def _takes_message(function: Callable[..., Any]) -> bool:
         return counts == [3]
     if len(names) < 3 or names[2] == "message":
         return len(names) > 2
-    # A decorator that takes any arguments may pass the message on, or supply something else.
+    # A decorator with `*args` accepts both counts. It may pass the message on as the third
+    # argument, or supply that argument itself. So we judge by the third parameter's default and
+    # annotation.
     third = signatures.parameters(function)[2]
     is_needed = third.default is third.empty and third.kind is third.POSITIONAL_OR_KEYWORD
     is_untyped = third.annotation in (third.empty, Any, "Any")
@@ -162,7 +168,8 @@ def _payload_type(function: Callable[..., Any]) -> Any:
             f"its parameter `{first.name}` needs an annotation: bytes, str, Message, or a type to "
             "decode JSON as. A decorator keeps the annotation only with `functools.wraps`"
         )
-    # Only this annotation is evaluated: that of `db` may be imported for type checkers alone.
+    # We evaluate only the payload's annotation, because the type of `db` may be imported under
+    # `TYPE_CHECKING` alone.
     try:
         return evaluate(first.annotation, signatures.global_names(function))
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
@@ -173,7 +180,9 @@ def _payload_type(function: Callable[..., Any]) -> Any:
 
 
 def accepts(function: Callable[..., Any], count: int) -> bool:
-    """Whether it takes that many arguments. Raises `UsageError` if a call would not run it."""
+    """Return whether `function` takes `count` arguments. Raises `UsageError` if it is not callable,
+    or is a generator function.
+    """
     return bool(_argument_counts(function, (count,)))
 
 
@@ -184,20 +193,23 @@ def _argument_counts(function: Callable[..., Any], wanted: tuple[int, ...]) -> l
         raise UsageError("it can't `yield`: its body would never run")
     try:
         return [count for count in wanted if signatures.takes(function, count)]
-    except ValueError:  # some built-in functions have no signature, and only suit as a key
+    # Some built-in functions have no signature. Assume one argument, as a `key` takes.
+    except ValueError:
         return [count for count in wanted if count == 1]
 
 
 def is_async(function: Callable[..., Any]) -> bool:
-    """Whether it is defined with `async def`."""
+    """Return whether `function` is defined with `async def`."""
     return signatures.is_async(function)
 
 
 def starts_async(function: Callable[..., Any], check: Callable[..., None]) -> bool:
-    """Whether its first call is made as an async one. `check`: the database's `check_function`.
+    """Return whether to treat `function` as async at its first call. `check` is the database's
+    `check_function`.
 
-    A plain wrapper around an `async def` is called as a plain function, if the database can serve
-    one. If that call raises `ReturnsCoroutine`, it is called as an async one from then on.
+    A plain wrapper around an `async def` is first called as a plain function, if the database has
+    blocking connections. If that call raises `ReturnsCoroutine`, the wrapper is treated as async
+    from then on.
     """
     if not signatures.wraps_async(function):
         return is_async(function)
@@ -216,7 +228,7 @@ def check_not_coroutine(function: Callable[..., Any], result: object) -> None:
 
 
 def name_of(function: object) -> str:
-    """A function's name, for errors and the log."""
+    """Return a function's name, for errors and the log."""
     return getattr(getattr(function, "func", function), "__name__", type(function).__name__)
 
 

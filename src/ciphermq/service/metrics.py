@@ -1,4 +1,4 @@
-"""What a service counts."""
+"""The Prometheus metrics of a service's handlers."""
 
 from __future__ import annotations
 
@@ -28,17 +28,20 @@ _SECONDS: Final = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.
 
 
 class ServiceMetrics:
-    """The counts of one run. Any thread may change them."""
+    """The metrics of one run of a service. Any thread may update them."""
 
     def __init__(self, queues: Iterable[str]) -> None:
         self._lock = threading.Lock()
         self.silent_receivers: Sequence[str] = ()
-        """Those whose oldest message has no receipt after two attempts."""
+        """The receivers that have returned no receipt for their oldest message after two
+        attempts.
+        """
         self._durations = Histogram(_SECONDS)
         self._counts: dict[str, Counter[tuple[str, ...]]] = {
             family.name: Counter() for family in FAMILIES if family.kind == "counter"
         }
-        # Prometheus sees no increase in a series that begins at 1.
+        # Prometheus sees no increase in a series whose first value is 1, so each series starts at
+        # 0.
         for queue in queues:
             for name in ("handled_messages", "failed_attempts", "missing_messages"):
                 self.count(name, queue, amount=0)
@@ -51,24 +54,26 @@ class ServiceMetrics:
         return sum(self._durations.counts)
 
     def count(self, name: str, *labels: str, amount: int = 1) -> None:
-        """Raise a counter."""
+        """Increase the counter `name` with these labels by `amount`."""
         with self._lock:
             self._counts[name][labels] += amount
 
     def count_rejection(self, queue: str, reason: str) -> str:
-        """Count it, and return its label. A handler's own reasons share one: they may be many."""
+        """Count a rejected message, and return the label used. All reasons that handlers choose
+        share one label, because there may be many of them.
+        """
         label = reason if reason in _REASONS else _BY_HANDLER
         self.count("rejected_messages", queue, label)
         return label
 
     def add_duration(self, seconds: float, calls: int = 1) -> None:
-        """Calls have ended, each after `seconds`."""
+        """Record that `calls` handler calls have each taken `seconds`."""
         with self._lock:
             for _ in range(calls):
                 self._durations.add(seconds)
 
     def page(self, *, ready: bool) -> bytes:
-        """The metrics in Prometheus' text format."""
+        """Return the metrics in Prometheus' text format."""
         values: dict[str, Values | Histogram] = {"ready": [((), ready)]}
         values["silent_receiver"] = [((each,), 1) for each in self.silent_receivers]
         with self._lock:

@@ -1,4 +1,6 @@
-"""Explains two mistakes of a first service, of which Python says little or nothing."""
+"""Explains two beginners' mistakes for which Python gives a poor error or none: a handler without
+`senders`, and a service that is never run.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def needing_senders(handler: F) -> F:
-    """Make `Service.handler` say how it is used, where Python would count its arguments."""
+    """Decorate `Service.handler` so that a use without `senders` raises an error that shows the
+    correct form.
+    """
 
     @wraps(handler)
     def checked(self: object, *args: object, **options: object) -> object:
@@ -28,15 +32,16 @@ def needing_senders(handler: F) -> F:
 
 
 class NeverRunHint:
-    """Says how to run a service if `python billing.py` has only defined it, and ends."""
+    """Prints at exit how to run a service, if a script has defined the service but never run it."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._has_run = False
 
     def expect_run(self, handler: object) -> None:
-        """Note that the service has a handler."""
-        # A program with arguments may have other jobs than to run its service.
+        """Arrange for the hint at exit, if `handler` is defined in the script that is being run."""
+        # A script that was given arguments may have another job than to run its service, so it gets
+        # no hint.
         is_script = len(sys.argv) == 1 and sys.argv[0].endswith(".py")
         if is_script and getattr(handler, "__module__", None) == "__main__":
             atexit.unregister(self._print)
@@ -47,7 +52,9 @@ class NeverRunHint:
         self._has_run = True
 
     def _print(self) -> None:
-        if not self._has_run and not hasattr(sys, "last_value"):  # which an exception has set
+        # Python sets `sys.last_value` after an uncaught exception, and then the hint is not the
+        # cause.
+        if not self._has_run and not hasattr(sys, "last_value"):
             sys.stderr.write(
                 f"ciphermq: this program has not run its service {self._name!r}: start it with "
                 f"`ciphermq run {Path(sys.argv[0]).name}`, or call `asyncio.run(service.run())`\n"

@@ -1,7 +1,7 @@
-"""Which errors a service outlasts, and how it waits for their end.
+"""Decides which errors a service waits out, and retries until they end.
 
-One rule holds for the database and the broker, at the start and later: a service waits, unless the
-error is known to need a person and a new connection meets it too.
+One rule holds for the database and the broker, at the start and later: a service keeps retrying,
+unless the error is known to need an operator and also occurs on a new connection.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 _TEMPORARY = (
     ClockWrong,
-    ConnectFailed,  # also an unknown host: a container has no name before it runs
+    ConnectFailed,  # includes an unknown host: a container has no DNS name before it runs
     ConnectionLost,
     InternalError,
     NoSpace,
@@ -52,19 +52,23 @@ _TEMPORARY = (
 )
 
 BROKER_LOGIN: Final = (RemoteProtocolError, ResourceLimit)
-"""Temporary only at a login, where the limit is that of connections."""
+"""Errors that count as temporary only while logging in to the broker. There, `ResourceLimit` means
+too many connections.
+"""
 
 _CONFIRMATION: Final = 300.0
-"""Seconds in which a second error confirms the first."""
+"""An error that may be one connection's fault counts as permanent if another follows within this
+many seconds.
+"""
 
 _log = get_logger("client")
 
 
 def is_temporary(error: Exception) -> bool:
-    """Whether an error can end without a change to the service."""
+    """Return whether an error can end without a change to the service."""
     if not isinstance(error, CipherMQError):
         return failures.is_database_failure(error)
-    if type(error) is Refused:  # a code that this version doesn't know
+    if type(error) is Refused:  # an error code that this version doesn't know
         return True
     return isinstance(error, _TEMPORARY) or is_outage(error) or is_unavailable(error)
 
@@ -76,10 +80,10 @@ async def retrying(
     also: tuple[type[Exception], ...] = (),
     confirms: bool = True,
 ) -> T:
-    """Repeat `step` after each temporary error, and after those in `also`.
+    """Call `step` until it succeeds, retrying after temporary errors and those listed in `also`.
 
-    `confirms`: whether to repeat it once after any other error of TLS or of one of our statements.
-    That may be the fault of its connection alone, which has been closed.
+    With `confirms`, any other error of TLS or of CipherMQ's own SQL is retried once too. Such an
+    error may be the fault of one connection alone, and that connection has been closed.
     """
     backoff = Backoff()
     logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)
@@ -88,7 +92,8 @@ async def retrying(
         try:
             return await step()
         except Exception as error:
-            # The clean-up after a cancellation may have raised this error in its place.
+            # Clean-up code may have replaced a `CancelledError` with this error. A cancelled task
+            # must not retry.
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise
             if not (is_temporary(error) or isinstance(error, also)):

@@ -1,4 +1,4 @@
-"""Notices a handler's writes through an ORM's other connections, which its transaction lacks."""
+"""Warns when a handler writes through another ORM connection, outside the handler's transaction."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def _watch_django() -> None:
 
 def _django_connected(connection: Any, **_: object) -> None:
     if _django_executes not in connection.execute_wrappers:
-        # Not the last: Django removes that one at the end of an `execute_wrapper` block.
+        # Insert first, because Django removes the last wrapper when an `execute_wrapper` block
+        # ends.
         connection.execute_wrappers.insert(0, _django_executes)
 
 

@@ -1,7 +1,8 @@
 """Deletes the Inbox's old entries in the background, for a service with `remember`.
 
-The handlers' Inboxes don't know `remember`. Like those of every other replica, whatever its setting
-or release, they refuse a message by the time that a prune stores before it deletes anything.
+The handlers' Inboxes are not given `remember`. A prune stores its cut-off time before it deletes
+anything, and every Inbox refuses messages older than that time. So all replicas agree, whatever
+their setting or release.
 """
 
 from __future__ import annotations
@@ -18,15 +19,20 @@ from ciphermq.errors import CipherMQError, UsageError
 from ciphermq.service.database import ServiceDatabase
 
 _PAUSE: Final = 0.25
-"""The least seconds between two steps. A writer that waits for SQLite's lock looks every 0.1 s."""
+"""The shortest pause between two steps, in seconds. It lets in a writer that waits for SQLite's
+lock, which retries only every 0.1 s.
+"""
 _RETRY: Final = 60.0
 
 _log = get_logger("client")
 
 
 def within_remember(options: SendOptions, name: str, remember: float | None) -> SendOptions:
-    """Return the options, or raise `UsageError` for a message to the service `name` itself that
-    would be too old when it is due. Other receivers' settings are unknown to a sender."""
+    """Check that a message which the service sends to itself is not delayed beyond `remember`.
+
+    Return the options, or raise `UsageError`. Other receivers can't be checked, because a sender
+    doesn't know their settings.
+    """
     if remember is None:
         return options
     now_ms = clock.now_ms()
@@ -39,12 +45,12 @@ def within_remember(options: SendOptions, name: str, remember: float | None) -> 
             f"the message would become a dead letter: it is delayed by {wait:.0f} s, and {name} "
             f"remembers messages for {remember:.0f} s. Make `remember` longer than any delay"
         )
-    return options._replace(to=receivers)  # an iterator is used up
+    return options._replace(to=receivers)  # `to` may be an iterator, which the check has consumed
 
 
 async def keep_pruning(database: ServiceDatabase, remember: float) -> None:
     """Prune now and every hour, until cancelled. A failure delays only the pruning."""
-    remember = min(remember, clock.source.time())  # infinity fits no column
+    remember = min(remember, clock.source.time())  # infinity can't be stored in a column
     while True:
         try:
             await _prune(database, remember)
@@ -60,7 +66,7 @@ async def _prune(database: ServiceDatabase, remember: float) -> None:
     began = clock.source.monotonic()
     async for count in database.prune_inbox(remember):
         deleted += count
-        # Handlers get at least half of the time, even on a slow disk.
+        # Pause at least as long as the step took, so handlers get half of the time on a slow disk.
         await asyncio.sleep(max(_PAUSE, clock.source.monotonic() - began))
         began = clock.source.monotonic()
     if deleted:

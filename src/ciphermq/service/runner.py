@@ -42,13 +42,13 @@ from ciphermq.service.unawaited import requiring_await
 _STARTING_POLL: Final = 0.05
 _HUNG_POLL: Final = 1.0
 _CANCEL_TIMEOUT: Final = 30.0
-"""Seconds for a cancelled part to end. A handler may ignore its cancellation."""
+"""How many seconds to wait for a cancelled task to end. A handler may ignore its cancellation."""
 
 _log = get_logger("client")
 
 
 class ServiceRunner:
-    """Made and run in one event loop."""
+    """One run of a service. Create and run it in the same event loop."""
 
     def __init__(
         self,
@@ -62,7 +62,9 @@ class ServiceRunner:
         self.queues = [each.queue for each in handlers]
         self.metrics = ServiceMetrics(self.queues)
         self.on_error: Callable[[Exception, Message], object] = lambda *_: None
-        """Is told why a message has failed. Only tests listen: the error may quote the payload."""
+        """Called with the error of each failed message. Only tests set this, because the error may
+        quote the payload.
+        """
         self._loop = asyncio.get_running_loop()
         self.opened: asyncio.Future[None] = self._loop.create_future()
         """Done once the application can use the database."""
@@ -128,7 +130,9 @@ class ServiceRunner:
                 self._ending.set()
                 await _cancel(supervisor)
         if self._error is not None:
-            local_variables.remove_from(self._error)  # a tracker reports what ends a program
+            # Error trackers report the exception that ends a program, including its frames' local
+            # variables.
+            local_variables.remove_from(self._error)
             raise self._error
         _log.info("the service has stopped")
 
@@ -139,7 +143,8 @@ class ServiceRunner:
 
     def _part_ended(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
-        # What an outage leaves unfinished at the end is in the queue or in the Outbox.
+        # A temporary error during shutdown is not a failure: whatever the outage has left
+        # unfinished is still in the queue or in the Outbox.
         if not (self._ending.is_set() and isinstance(error, Exception) and is_temporary(error)):
             self._error = self._error or error
         self._ending.set()
@@ -180,7 +185,8 @@ class ServiceRunner:
             monitor.relay = made = client.relay(OutboxBase(outbox), standby=True)
             await made.run_without_signals()
 
-        # The relay raises only what new logins have met for a while, also those to the broker.
+        # The relay raises an error only after it has persisted over new logins, to the database or
+        # the broker. So the error needs no further confirmation.
         relaying = retrying("its Outbox", relay, also=BROKER_LOGIN, confirms=False)
         stack.push_async_callback(_cancel, self._spawn(relaying))
         tasks = {worker: self._spawn(worker.run(client)) for worker in self._workers}

@@ -52,8 +52,10 @@ from ciphermq.service.typed.encoding import encode
 from ciphermq.service.unawaited import watched
 
 SERVICE_CLOSE: Final = 10.0  # limit
-"""How long a stopping service waits for the broker's last confirmations. What is left stays in the
-Outbox or in the queue, and Kubernetes kills a process after 30 seconds."""
+"""How long a stopping service waits for the broker's last confirmations. Unconfirmed messages stay
+in the Outbox or in the queue. The wait is short because Kubernetes kills a process after 30
+seconds.
+"""
 
 _Result = Awaitable[None] | None
 H = TypeVar("H", bound=Callable[[Any, Any], _Result] | Callable[[Any, Any, Any], _Result])
@@ -63,8 +65,9 @@ S = TypeVar("S", bound=Callable[[Any], _Result])
 class Service:
     """Handles and sends messages exactly once, in the transactions of one database.
 
-    A service is an Inbox, an Outbox with receipts, a relay, and a receiver for each `handler`. Run
-    it with `ciphermq run`, `run` or `lifespan`. Making one opens nothing, and threads may share it.
+    A service combines an Inbox, an Outbox with receipts, a relay, and a receiver for each
+    `handler`. Run it with `ciphermq run`, `run` or `lifespan`. Creating a service opens nothing,
+    and threads may share it.
 
     Args:
         name: The service's client id, which is also the name of its inbox queue.
@@ -74,10 +77,11 @@ class Service:
         identity: The `Identity` of `name`, or its directory. By default it is found by `name`, as
             in `connect`.
         url: The broker's address. The default is `$CIPHERMQ_URL`, else the identity's URL.
-        receipts: When to send a message again. The default never stops trying. A `Receipts` of your
-            own has its `max_attempts`.
-        remember: How long the Inbox keeps the entry of a done message, at least a day. An older
-            message may become a dead letter without a receipt, done or not. None: forever.
+        receipts: When to resend a message that has no receipt. The default retries forever. If you
+            pass your own `Receipts`, its `max_attempts` applies.
+        remember: How long the Inbox remembers a handled message, at least a day, or None for
+            forever. A message that arrives older than this may become a dead letter without a
+            receipt, whether or not it was handled.
 
     Attributes:
         name: The service's client id.
@@ -141,8 +145,8 @@ class Service:
         Args:
             senders: The senders to accept: clients, groups whose members count, and patterns such
                 as `"web-*"`. `"*"` accepts every client of the CA.
-            topic: Handle what is sent to this service with that `topic`, in the queue
-                `NAME/topic:TOPIC`. It excludes `queue`, `group` and `exchange`.
+            topic: Handle the messages that are sent to this service with this `topic`. They wait in
+                the queue `NAME/topic:TOPIC`. Can't be combined with `queue`, `group` or `exchange`.
             queue: A named queue, which is declared unless it exists.
             group: A group of which the service is a member, instead of `queue`.
             exchange: An exchange to bind the queue to, and to accept messages from.
@@ -150,11 +154,13 @@ class Service:
             concurrency: How many messages are handled at a time. By default on PostgreSQL, the
                 handler has one call of its own, and shares three more with the service's other
                 such handlers. A SQLite file allows only 1, and an ORM on SQLite uses only 1.
-            batch: How many waiting messages may share one transaction. Their calls share locks. If
-                one fails, all are repeated singly, with their effects outside the database.
-            key: A function of the payload. Messages with the same key are handled in order, and
-                only one replica consumes at a time.
-            timeout: How long a call may take. A later one is rolled back, and counts as failed.
+            batch: How many waiting messages may share one transaction, and so its locks. If one
+                call fails, each call is repeated in its own transaction, which also repeats its
+                effects outside the database.
+            key: A function that returns the key of a payload. Messages with the same key are
+                handled in order, and only one replica consumes at a time.
+            timeout: How long a call may take. A call that takes longer is rolled back, and counts
+                as failed.
             max_size: The largest payload to accept, in bytes.
 
         Returns:
@@ -193,7 +199,8 @@ class Service:
         return register
 
     def on_start(self, function: S) -> S:
-        """Call the decorated function at each start, before any handler: to create tables, say.
+        """Call the decorated function at each start, before any handler, for example to create
+        tables.
 
         Args:
             function: Takes a connection inside a transaction. Replicas call it one at a time.
@@ -240,7 +247,7 @@ class Service:
         A service also needs the tables of `PostgresInbox` and `PostgresOutbox`.
 
         Args:
-            since: The version of the table that the database has; 0: it has none.
+            since: The table's current version in the database, or 0 if the table doesn't exist.
 
         Returns:
             One statement, which every driver can run.
@@ -258,11 +265,11 @@ class Service:
         """Begin a transaction. It commits unless its block raises.
 
         In a handler's own thread or task, the block is a savepoint of the handler's transaction,
-        and commits with that.
+        and is committed together with that transaction.
 
         Returns:
-            A context manager that yields a connection: by `with` like that of a plain handler, and
-            by `async with` like that of an async one.
+            A context manager that yields a connection. `with` gives the kind that a plain handler
+            gets, and `async with` the kind that an async handler gets.
         """
         if inline := self._stand_in():
             return inline.transaction()
@@ -298,21 +305,22 @@ class Service:
             to: The client or group that can open the message, or up to 32 of them. Without
                 `topic`, `queue` and `exchange`, the message goes to the inbox queue of each.
             topic: Send to each client's handler for this topic. An empty `to` then sends nothing.
-                It excludes groups, `queue`, `exchange` and `receipts=False`.
+                Can't be combined with groups, `queue`, `exchange` or `receipts=False`.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead. It needs `receipts=False`.
             routing_key: The routing key for `exchange`.
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type. JSON has `application/json` by default.
-            ttl: The time to live, counted from now. None: no expiry.
+            ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`.
-            receipts: Whether to send it again until its receiver returns a receipt. Give False
-                for a receiver without an Inbox, which would handle each attempt anew.
+            receipts: Whether to resend the message until its receiver returns a receipt. Pass False
+                for a receiver without an Inbox, which would handle every copy.
             key: Messages with the same key, receiver and queue take effect in order: each leaves
                 the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
-            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
-                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
+            on_reject: What happens to later messages with the same `key` if the receiver rejects
+                this message. `"continue"` sends them. `"hold"` keeps them back until this message
+                is redriven and handled, or is cancelled.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -362,21 +370,22 @@ class Service:
             to: The client or group that can open the message, or up to 32 of them. Without
                 `topic`, `queue` and `exchange`, the message goes to the inbox queue of each.
             topic: Send to each client's handler for this topic. An empty `to` then sends nothing.
-                It excludes groups, `queue`, `exchange` and `receipts=False`.
+                Can't be combined with groups, `queue`, `exchange` or `receipts=False`.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead. It needs `receipts=False`.
             routing_key: The routing key for `exchange`.
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type. JSON has `application/json` by default.
-            ttl: The time to live, counted from now. None: no expiry.
+            ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`.
-            receipts: Whether to send it again until its receiver returns a receipt. Give False
-                for a receiver without an Inbox, which would handle each attempt anew.
+            receipts: Whether to resend the message until its receiver returns a receipt. Pass False
+                for a receiver without an Inbox, which would handle every copy.
             key: Messages with the same key, receiver and queue take effect in order: each leaves
                 the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
-            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
-                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
+            on_reject: What happens to later messages with the same `key` if the receiver rejects
+                this message. `"continue"` sends them. `"hold"` keeps them back until this message
+                is redriven and handled, or is cancelled.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -429,14 +438,14 @@ class Service:
     ) -> None:
         """Run until SIGTERM, Ctrl-C or `stop`, and then let the running handlers finish.
 
-        It waits while the database or the broker is unavailable. It handles the signals only in
-        the main thread.
+        The service waits while the database or the broker is unavailable. It handles the signals
+        only when it runs in the main thread.
 
         Args:
             http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
-            database: Replaces the service's own while it runs.
-            identity: Replaces the service's own while it runs.
-            url: Replaces the service's own while it runs.
+            database: A database to use for this run, instead of the constructor's.
+            identity: An identity to use for this run, instead of the constructor's.
+            url: A broker's address to use for this run, instead of the constructor's.
 
         Raises:
             UsageError: A handler doesn't suit the database, the database is another service's, or
@@ -472,9 +481,9 @@ class Service:
         Args:
             app: The web application, which is not used.
             http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
-            database: Replaces the service's own while it runs.
-            identity: Replaces the service's own while it runs.
-            url: Replaces the service's own while it runs.
+            database: A database to use for this run, instead of the constructor's.
+            identity: An identity to use for this run, instead of the constructor's.
+            url: A broker's address to use for this run, instead of the constructor's.
 
         Yields:
             Nothing.
@@ -541,7 +550,9 @@ class Service:
     def _running(
         self, where: object, identity: Identity | str | Path | None, url: str | None, **options: Any
     ) -> Iterator[ServiceRunner]:
-        """Make a runner, whose database is the service's in the block. `options`: of `connect`."""
+        """Yield a new runner, and use its database as the service's during the block. `options` are
+        passed to `connect`.
+        """
         self._check_not_running()
         self._hint.note_run()
         database = self._chooser(
@@ -571,7 +582,9 @@ class Service:
             )
 
     def _stand_in(self) -> StandIn | None:
-        """What a test's `InlineBroker` has in place of the database and the runner."""
+        """Return what replaces the database and the runner under a test's `InlineBroker`, or
+        None.
+        """
         return stand_in.brokers[-1](self) if stand_in.brokers and self._runner is None else None
 
     def _check_not_running(self) -> None:
@@ -612,13 +625,14 @@ def _identity_of(name: str, who: Identity | str | Path | None) -> Identity:
 def encoded_message(
     payload: object, headers: Mapping[str, str] | None, content_type: str | None
 ) -> OutgoingMessage:
-    """The message for these arguments of `Service.send`."""
+    """Return the message for these arguments of `Service.send`."""
     data, media_type = encode(payload)
     return outgoing_message(data, headers, media_type if content_type is None else content_type)
 
 
 def _asks_for_receipt(receipts: object, exchange: object, key: object, topic: object) -> bool:
-    # With a key or a topic, `receipts=False` is no remedy, and the Outbox says so.
+    # With a key or a topic, `receipts=False` would not help. The Outbox raises its own error for
+    # those cases.
     if (
         (asks := arguments.flag("receipts", receipts))
         and exchange

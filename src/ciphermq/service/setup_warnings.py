@@ -1,4 +1,6 @@
-"""Warns of set-ups in which a service works, but can't keep its promise."""
+"""Warns of set-ups in which a service runs, but may leave messages unhandled or handle them
+twice.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
 
 _FIRST_INTERVAL: Final = 1.0
-"""Whoever has just started a service is reading its log."""
+"""Seconds between the first checks. They come quickly, while whoever started the service still
+reads its log.
+"""
 _GROWTH: Final = 1.25
 _LONGEST_INTERVAL: Final = 60.0
 _REPEAT_AFTER: Final = 3600.0
@@ -31,14 +35,18 @@ _OLDEST_ROW: Final = (
     f"FROM ciphermq_outbox_waiting WHERE route = r.id AND {in_index('receipts = 1')}"
     " ORDER BY seq LIMIT 1"
 )
-"""When no receipts come, only a route's oldest row is sent again."""
+"""SQL for a route's oldest message that awaits a receipt. When no receipts come, only that message
+is resent.
+"""
 
 _SILENT_PEERS: Final = (
     "SELECT DISTINCT receivers, (SELECT min(sealed_ms) FROM ciphermq_outbox_sealed"  # noqa: S608
     f" WHERE route = r.id) <= (SELECT sent_ms {_OLDEST_ROW})"
     f" FROM ciphermq_outbox_route r WHERE (SELECT attempts {_OLDEST_ROW}) > 1"
 )
-"""The peers whose messages were sent again, and whether the last attempt awaits its confirm."""
+"""Selects the receivers whose messages were resent, and for each whether the broker has yet to
+confirm the last attempt.
+"""
 
 _NO_RECEIPTS: Final = (
     "a peer returns no receipts, so its messages are sent again: it is down or refuses them, it "
@@ -67,7 +75,7 @@ async def keep_advising(
     handlers: Sequence[HandlerDefinition],
     metrics: ServiceMetrics,
 ) -> None:
-    """Look for these mistakes until cancelled."""
+    """Check regularly for mistakes in the set-up, and log a warning for each, until cancelled."""
     queues, interval = [each.queue for each in handlers], _FIRST_INTERVAL
     quiet_until: dict[tuple[str, ...], float] = {}
 
@@ -85,7 +93,8 @@ async def keep_advising(
     while True:
         with suppress(CipherMQError):  # the relay and the receivers log their errors
             rows = await in_thread(database.read, query(_SILENT_PEERS))
-            # An unconfirmed attempt shows nothing about its peer, so that peer's metric stays.
+            # An attempt that the broker has not confirmed says nothing about the receiver. So that
+            # receiver's metric keeps its previous value.
             silent = {peer for peer, is_unconfirmed in rows if not is_unconfirmed}
             earlier = {peer for peer, _ in rows}.intersection(metrics.silent_receivers)
             metrics.silent_receivers = sorted(silent | earlier)

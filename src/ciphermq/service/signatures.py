@@ -1,7 +1,7 @@
-"""What a function takes and whether it is async, seen through its decorators.
+"""Inspects a function's parameters, and whether it is async, through its decorators.
 
-A decorator's wrapper decides where it names its parameters. Where it takes `*args`, the function
-inside decides.
+If a decorator's wrapper names its parameters, the wrapper's signature counts. If the wrapper takes
+`*args`, the wrapped function's signature counts.
 """
 
 from __future__ import annotations
@@ -18,11 +18,14 @@ Function: TypeAlias = Callable[..., Any]
 
 
 def takes(function: Function, count: int) -> bool:
-    """Whether it can be called with that many arguments. `ValueError`: it has no signature."""
+    """Return whether `function` can be called with `count` arguments. Raises `ValueError` if it has
+    no signature.
+    """
     for depth, layer in enumerate(_layers(function)):
         signature = _signature(layer)
         is_open = _is_open(signature)
-        # A wrapper with `*args` may supply further arguments of the function inside.
+        # A wrapper with `*args` may add arguments of its own, so the wrapped function need not be
+        # fully bound.
         bind = signature.bind_partial if depth else signature.bind
         try:
             bind(*[None] * count)
@@ -34,30 +37,30 @@ def takes(function: Function, count: int) -> bool:
 
 
 def parameters(function: Function) -> list[Parameter]:
-    """The parameters that a caller's arguments reach."""
+    """Return the parameters that a caller's arguments reach."""
     signatures = [_signature(each) for each in _layers(function)]
     deciding = next((each for each in signatures if not _is_open(each)), signatures[-1])
     return list(deciding.parameters.values())
 
 
 def first_parameter(function: Function) -> Parameter:
-    """The parameter of the innermost function that gets a caller's first argument."""
+    """Return the parameter of the innermost function that gets a caller's first argument."""
     first, inner = parameters(function)[0], _signature(_layers(function)[-1]).parameters
     return inner.get(first.name) or next(iter(inner.values()), first)
 
 
 def global_names(function: Function) -> dict[str, Any]:
-    """The names that its annotations can use."""
+    """Return the global names in which the function's annotations are evaluated."""
     return getattr(inspect.unwrap(_body(_layers(function)[-1])), "__globals__", {})
 
 
 def is_async(function: Function) -> bool:
-    """Whether it is an `async def` itself."""
+    """Return whether `function` itself is an `async def`, whatever it wraps."""
     return inspect.iscoroutinefunction(_body(function))
 
 
 def wraps_async(function: Function) -> bool:
-    """Whether it is a plain wrapper around an `async def`.
+    """Return whether `function` is a plain wrapper around an `async def`.
 
     Only a call shows whether such a wrapper runs the coroutine, or returns it.
     """
@@ -65,20 +68,20 @@ def wraps_async(function: Function) -> bool:
 
 
 def is_generator(function: Function) -> bool:
-    """Whether it has a `yield`."""
+    """Return whether `function` is a generator function, plain or async."""
     body = _body(function)
     return inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)
 
 
 def _layers(function: Function) -> list[Function]:
-    """The function, and those that its decorators have wrapped, from the outside in."""
+    """Return `function` and each function that its decorators have wrapped, from the outside in."""
     if isinstance(function, partial):
         inner = _layers(function.func)[1:]
         return [function, *(partial(it, *function.args, **function.keywords) for it in inner)]
     if isinstance(function, MethodType):
         inner = _layers(function.__func__)[1:]
         return [function, *(MethodType(each, function.__self__) for each in inner)]
-    if hasattr(function, "__signature__"):  # a decorator has said what it takes
+    if hasattr(function, "__signature__"):  # a decorator has declared the signature
         return [function]
     if hasattr(function, "__wrapped__"):
         return [function, *_layers(function.__wrapped__)]
@@ -88,7 +91,9 @@ def _layers(function: Function) -> list[Function]:
 
 
 def _body(function: Function) -> Function:
-    """The function that a partial or a callable object runs."""
+    """Return the function that really runs when `function`, perhaps a partial or an object, is
+    called.
+    """
     if isinstance(function, partial):
         return _body(function.func)
     return function if inspect.isroutine(function) else type(function).__call__
@@ -103,7 +108,7 @@ def _signature(layer: Function) -> inspect.Signature:
         options["annotation_format"] = Format.FORWARDREF
     try:
         return inspect.signature(layer, follow_wrapped=False, **options)
-    except ValueError:  # a wrapper in C, such as that of `functools.cache`
+    except ValueError:  # a wrapper written in C, such as `functools.cache`, has no signature
         return inspect.signature(layer, **options)
 
 

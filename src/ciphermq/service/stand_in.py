@@ -1,4 +1,6 @@
-"""Lets a test replace what services store and run. Only `ciphermq.testing` adds to `brokers`."""
+"""Lets a test replace a service's database and runner. Only `ciphermq.testing` adds to
+`brokers`.
+"""
 
 from __future__ import annotations
 
@@ -38,5 +40,7 @@ class StandIn(Protocol):
 
 
 brokers: Final[list[Callable[[Any], StandIn | None]]] = []
-"""The open test brokers, of which the last counts. Each gives a service's stand-in, and a real
-broker gives None. Not a context variable: a test's web server has threads of its own."""
+"""A function for each open test broker; the last one applies. It returns a service's stand-in, or
+None if the test uses a real broker. This is not a context variable, because a test's web server has
+threads of its own.
+"""

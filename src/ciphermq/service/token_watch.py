@@ -1,4 +1,4 @@
-"""Watches that a service can use the hardware token which has its keys.
+"""Checks regularly that a service can use the hardware token that holds its keys.
 
 Without the token, a service still consumes from its queues, but opens no message. Other replicas
 may take all messages meanwhile, so only a regular check shows that the token has gone or is back.
@@ -17,7 +17,7 @@ from ciphermq.client.client import Client
 from ciphermq.errors import TokenAway, TokenError
 
 _CHECK_INTERVAL: Final = 2.0
-"""A check uses no private key, so it needs no touch of the token."""
+"""Seconds between checks. A check uses no private key, so nobody has to touch the token."""
 
 _WARNING_INTERVAL: Final = 60.0
 

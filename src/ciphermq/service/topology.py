@@ -1,4 +1,4 @@
-"""Declares a handler's queue and binding, and warns of bindings that lose or double events."""
+"""Declares a handler's queue and binding, and warns of bindings that lose or duplicate events."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from ciphermq.service.handlers import HandlerDefinition
 # ruff: noqa: SLF001 - a client shows its context only to CipherMQ's own code
 
 _COMPARED: Final = 100
-"""How many of its bindings to one exchange a service compares in pairs, in its event loop."""
+"""The most bindings per exchange that are checked for overlaps. They are compared in pairs in the
+event loop, so the number is bounded.
+"""
 
 _UNWANTED: Final = (
     "no handler wants this binding, so its messages become dead letters or pile up: remove it once "
@@ -46,16 +48,17 @@ _log = get_logger("client")
 
 @asynccontextmanager
 async def declared(client: Client, handler: HandlerDefinition) -> AsyncIterator[None]:
-    """Declare what the handler receives from, and keep it while the client runs.
+    """Declare the handler's queue and binding, and have the client keep them declared during the
+    block.
 
-    Raises `NotFound` if the block fails because the queue is gone, so that it can be repeated.
+    Raises `NotFound` if the block fails because the queue is gone, so that the caller can retry.
     """
     context, queue = client._context, handler.queue
     if queue == client.name:
-        await client.register_key()  # this makes the inbox, also after its deletion
+        await client.register_key()  # this also creates the inbox queue, even after its deletion
     elif not handler.is_group:
-        # The queue may exist, with other properties or another owner. If the service may not use
-        # it, the receiver says so.
+        # The queue may already exist, with other properties or another owner. If the service may
+        # not use the queue, the receiver reports that later.
         with suppress(PreconditionFailed, AccessRefused):
             await client.declare_queue(queue)
     existed = await has_queue(await context.connected(), queue)
@@ -65,7 +68,8 @@ async def declared(client: Client, handler: HandlerDefinition) -> AsyncIterator[
     try:
         yield
     except AccessRefused as error:
-        # The broker doesn't tell a client whether a queue that it may not use exists.
+        # The broker answers `AccessRefused` both for a forbidden queue and for a missing one. So we
+        # check whether the queue has disappeared.
         if existed and not await has_queue(await context.connected(), queue):
             raise NotFound(f"the queue {queue!r} is gone") from error
         raise
@@ -74,28 +78,31 @@ async def declared(client: Client, handler: HandlerDefinition) -> AsyncIterator[
 
 
 class _Holder:
-    """Stands for one block of `declared`."""
+    """A token that identifies one block of `declared` to the client's topology."""
 
 
 def _own_binding(client: Client, handler: HandlerDefinition) -> tuple[str, str] | None:
-    """Only a group's owner may bind its queue."""
+    """Return the binding that this service must create, or None. Only a group's owner may bind the
+    group's queue.
+    """
     may_bind = not handler.is_group or handler.queue.startswith(f"{client.name}/")
     return handler.binding if may_bind else None
 
 
 def why_unbound(client: Client) -> str | None:
-    """Name a handler's binding that the broker lacks. Any thread may ask."""
+    """Describe a handler's binding that is missing at the broker, or return None. Thread-safe."""
     return client._context.topology.why_missing()
 
 
 async def check_bindings(client: Client, handlers: Sequence[HandlerDefinition]) -> None:
-    """Warn of bindings that are left over or missing, or that lose, double or reorder events."""
+    """Warn of bindings that are left over or missing, or that lose, duplicate or reorder events."""
     wanted = {each.queue: each.binding for each in handlers}
     consumers = {
         row["name"]: row["consumers"]
         async for row in client.rows("queues")
         if row["owner"] == client.name
-        # The queue of one of its groups may be only for the other members.
+        # Skip the queues of groups that the service owns but doesn't handle: they may be meant for
+        # the other members.
         if row["name"] in wanted or not row["name"].startswith(f"{client.name}/")
     }
     found = [
@@ -131,7 +138,9 @@ def _check_pattern(client: Client, handler: HandlerDefinition, types: Mapping[st
 
 
 def _check_overlaps(bindings: list[tuple[str, str, str]], types: Mapping[str, str]) -> None:
-    """Warn once for each exchange. A binding is an exchange, a queue and a key."""
+    """Warn, once per exchange, if two queues get the same events. Each binding is (exchange, queue,
+    key).
+    """
     for exchange, ours in groupby(sorted(bindings), itemgetter(0)):
         kind = types.get(exchange)
         for (_, queue, key), (_, other, other_key) in combinations(islice(ours, _COMPARED), 2):

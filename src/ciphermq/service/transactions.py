@@ -1,4 +1,6 @@
-"""`Service.transaction`: a transaction of its own, or a savepoint in a handler's."""
+"""Implements `Service.transaction`: a new transaction, or a savepoint inside a handler's
+transaction.
+"""
 
 from __future__ import annotations
 
@@ -20,19 +22,21 @@ F = TypeVar("F", bound=Callable[..., object])
 
 
 class TransactionSource(Protocol):
-    """The methods of `ServiceDatabase` that begin a block."""
+    """The methods of `ServiceDatabase` that begin a transaction or a savepoint."""
 
     def transaction(self) -> AbstractContextManager[Any]:
-        """A connection inside a transaction."""
+        """Return a block that yields a connection inside a transaction."""
 
     def transaction_async(self) -> AbstractAsyncContextManager[Any]:
-        """An asynchronous connection inside a transaction."""
+        """Do what `transaction` does, on an asynchronous connection."""
 
     def savepoint(self, borrowed: Any) -> AbstractContextManager[Any]:
-        """A connection inside a savepoint of the enclosing transaction."""
+        """Return a block that yields a connection inside a savepoint of the enclosing
+        transaction.
+        """
 
     def savepoint_async(self, borrowed: Any) -> AbstractAsyncContextManager[Any]:
-        """An asynchronous connection inside such a savepoint."""
+        """Do what `savepoint` does, on an asynchronous connection."""
 
 
 class ServiceTransaction:
@@ -88,7 +92,9 @@ class ServiceTransaction:
 
 
 def db_first(method: F) -> F:
-    """Name the mistake of a `send` whose `db` is missing, misplaced or Flask's extension."""
+    """Decorate a send method so that it raises a clear error if `db` is missing, comes second, or
+    is Flask-SQLAlchemy's extension object.
+    """
 
     @wraps(method)
     def call(self: object, *args: Any, **kwargs: Any) -> object:

@@ -1,4 +1,5 @@
-"""Keeps a transaction from committing without work on its `db` that nobody has awaited.
+"""Prevents a commit if the application forgot to await a coroutine that uses the transaction's
+`db`.
 
 Python only warns of a missing `await`. The rest of the handler would commit, and its sender would
 get a receipt, although a statement has never run or a message was never stored.
@@ -36,7 +37,7 @@ class _AsyncWork:
 
     def __exit__(self, kind: object, *_: object) -> None:
         _blocks.pop(self._key, None)
-        if self._outer is not None:  # the block was a savepoint
+        if self._outer is not None:  # this block was a savepoint, so the outer block applies again
             _blocks[self._key] = self._outer
         if kind is not None:
             return
@@ -53,12 +54,15 @@ class _AsyncWork:
 
 
 _blocks: dict[int, _AsyncWork] = {}
-"""By the connection. A context variable wouldn't do: a framework may enter and leave a block in
-different contexts."""
+"""The open blocks, by the `_key` of their connection. A context variable wouldn't work, because a
+framework may enter and leave a block in different contexts.
+"""
 
 
 def watched(method: F) -> F:
-    """Note each call of a method that takes `db` first, in the `requiring_await` of that `db`."""
+    """Decorate an async send method, so that the `requiring_await` block of its `db` knows each
+    call.
+    """
 
     @wraps(method)
     def call(self: object, db: object, *args: Any, **kwargs: Any) -> _Send:
@@ -81,8 +85,11 @@ def requiring_await(db: object) -> AbstractContextManager[None]:
 
 @cache
 def _watch_dropped_coroutines() -> None:
-    """The interpreter calls this function of `warnings` before any filter, and only it is given
-    the coroutine. The warning itself has just a name."""
+    """Install a hook that notices coroutines which are deleted without being awaited.
+
+    The interpreter calls `warnings._warn_unawaited_coroutine` before any warning filter applies.
+    Only that function gets the coroutine object; the warning itself has just a name.
+    """
     warn = getattr(warnings, "_warn_unawaited_coroutine", None)
 
     def note_and_warn(coroutine: Any) -> None:
@@ -97,17 +104,19 @@ def _watch_dropped_coroutines() -> None:
 
 
 def is_of_database(value: object) -> bool:
-    """Whether it is an object of a database library, such as a connection or a cursor."""
+    """Return whether `value` belongs to a database library, like a connection or a cursor."""
     return isinstance(value, sqlite3.Connection | sqlite3.Cursor) or bool(failures.library(value))
 
 
 def _block_of(value: Any) -> _AsyncWork | None:
-    """The block of a connection, or of a cursor's connection."""
+    """Return the open block of a connection or of a cursor's connection, or None."""
     return _blocks.get(_key(value)) or _blocks.get(_key(getattr(value, "connection", None)))
 
 
 def _key(db: object) -> int:
-    """The same for a connection and its proxy: a monitoring agent's, asyncpg's or Django's."""
+    """Return an id that is equal for a connection and for its proxy, whether the proxy is a
+    monitoring agent's, asyncpg's or Django's.
+    """
     db = private_attributes.driver_connection(db)
     return id(getattr(db, "ops", db))
 

@@ -16,22 +16,25 @@ _log = get_logger("client")
 
 
 async def wait_for_database(runner: ServiceRunner, task: asyncio.Task[None]) -> None:
-    """Wait until the application can use the database. Raises if `task`, the run, ends first."""
+    """Wait until the application can use the database. Raises if `task`, which runs the service,
+    ends first.
+    """
     signals: list[int] = []
 
     def stop(number: int) -> None:
         signals.append(number)
         runner.stop()
 
-    # A web server acts on a signal only once its start has ended.
+    # A web server doesn't act on a signal until its start-up has ended, so we handle signals during
+    # this wait.
     with noticing_signals(stop):
         await asyncio.wait((task, runner.opened), return_when=asyncio.FIRST_COMPLETED)
     if not task.done():
         return
     task.result()
     if signals and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn"):
-        # After one worker's failed start gunicorn ends altogether, even during a reload. So end as
-        # uvicorn's worker does when it has been asked to.
+        # If one worker fails to start, gunicorn shuts down altogether, even during a reload. So we
+        # end by SIGTERM instead of an error, as uvicorn's worker does when it is asked to stop.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.raise_signal(signal.SIGTERM)
     raise Unfinished("the service was stopped while it waited for its database")

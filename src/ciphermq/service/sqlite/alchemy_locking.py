@@ -1,8 +1,9 @@
 """Prepares SQLAlchemy's engine for a SQLite file to which a service now writes too.
 
-Python's driver sends ``BEGIN`` only before the first write. A savepoint before that is a
-transaction of its own, whose end commits: its sends would survive the application's rollback. So
-the transaction is begun first. `sqlite_cursors` explains why the engine's cursors are watched.
+Python's driver sends ``BEGIN`` only before the first write. A savepoint before that write is a
+transaction of its own, and releasing the savepoint commits. Messages sent inside it would survive
+the application's rollback. So we begin the transaction before the savepoint. `sqlite_cursors`
+explains why the engine's cursors are watched.
 """
 
 from __future__ import annotations
@@ -59,13 +60,17 @@ def install(where: Any) -> None:
 
 
 def _makes_blocking_sessions(factory: Any) -> bool:
-    """Return whether this is a `sessionmaker` of blocking sessions. Only that takes listeners."""
+    """Return whether `factory` is a `sessionmaker` of blocking sessions, the only kind that accepts
+    listeners.
+    """
     orm = import_module("sqlalchemy.orm")
     return isinstance(factory, orm.sessionmaker) and issubclass(factory.class_, orm.Session)
 
 
 def _finder(weak_where: ref[Any]) -> Callable[[object, object, Any], None]:
-    """Return a sessions' listener that prepares their engine. It must not keep them alive."""
+    """Return an `after_begin` listener that prepares a session's engine. The listener refers to the
+    service's `database` weakly, so as not to keep it alive.
+    """
 
     def session_began(_session: object, _transaction: object, connection: Any) -> None:
         where = weak_where()
@@ -74,7 +79,7 @@ def _finder(weak_where: ref[Any]) -> Callable[[object, object, Any], None]:
             and connection.dialect.name == "sqlite"
             and connection.engine not in _engines
         ):
-            with suppress(UsageError):  # the service's first use raises it again
+            with suppress(UsageError):  # the service's first use will raise the same error
                 source = source_of(where)
                 if isinstance(source, AlchemySource):
                     prepare_engine(source.engine)
@@ -97,7 +102,8 @@ def prepare_engine(engine: Any) -> None:
 
 def _before_savepoint(connection: Any, _name: object) -> None:
     if write_would_begin(connection.connection.driver_connection):
-        # The block may read before it writes, and could then no longer wait for the write lock.
+        # A SQLite transaction that reads first can't wait for the write lock later, so we take the
+        # lock now.
         connection.exec_driver_sql("BEGIN IMMEDIATE")
 
 
@@ -116,8 +122,8 @@ def _after_statement(
 
 @cache
 def _warn_of_plain_begin() -> None:
-    # IMMEDIATE is not added for the application: each session that only reads would take the write
-    # lock, and two sessions in one thread would wait for each other.
+    # We don't change the statement to BEGIN IMMEDIATE: every read-only session would then take the
+    # write lock, and two sessions in one thread would wait for each other.
     _log.warning(
         "the engine sends a plain BEGIN. A transaction that reads and then writes fails with "
         '"database is locked" if the service has written in between',

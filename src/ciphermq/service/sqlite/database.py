@@ -1,4 +1,4 @@
-"""A service's database in SQLite, whoever makes the connections that the application gets."""
+"""What all SQLite databases of a service share, whether the connections come from us or an ORM."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class SqliteDatabase(ServiceDatabase):
 
     @abstractmethod
     def _file(self) -> Path:
-        """Raises `UsageError` if the database has none."""
+        """Return the database's file. Raises `UsageError` if the database has none."""
 
     @cached_property
     def _outbox(self) -> SqliteOutboxStore:
@@ -75,10 +75,12 @@ class SqliteDatabase(ServiceDatabase):
         return inbox
 
     def _connect(self) -> closing[SqliteStore]:
-        self.check_not_replaced(StoreError)  # or connecting would create an empty file
+        # connecting to a missing file would create an empty one
+        self.check_not_replaced(StoreError)
         if not self._file().parent.is_dir():
             raise UsageError(f"the directory of the database {self._file()} doesn't exist")
-        # A web framework may enter a transaction, use it and leave it in three threads.
+        # The store is `movable`, because a web framework may enter a transaction, use it and leave
+        # it in three different threads.
         return closing(
             SqliteStore(
                 self._file(),
@@ -162,7 +164,8 @@ class SqliteDatabase(ServiceDatabase):
         try:
             yield
         finally:
-            held.clear()  # for copies of the context, in which commit hooks run
+            # Commit hooks run in copies of the context, which still refer to this list.
+            held.clear()
             _writing.set(former)
 
     def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
@@ -175,7 +178,8 @@ class SqliteDatabase(ServiceDatabase):
         with rows_as_tuples(db):
             store = self._store_on(db)
             added = self._outbox.add(store, message, options)
-            # Each time: a rollback removes the mark, and a service that only sends is never opened.
+            # Mark the Outbox as a service's at every send, because a rollback removes the mark, and
+            # `open` never runs for a service that only sends.
             perform_on(store, rejected_messages.mark_as_services())
         self._sends += 1
         return added
@@ -191,7 +195,8 @@ class SqliteDatabase(ServiceDatabase):
             store = SqliteStore(
                 db, name="outbox", schema=SCHEMA, failure=StoreError, claim=self._check, joins=True
             )
-            # Only a service's own connection is known to have tables that no rollback removes.
+            # Cache the store only on the service's own connections. On other connections, a
+            # rollback may remove the tables again.
             if hasattr(db, "outbox_store"):
                 db.outbox_store = store
         self._check(store.path)
@@ -236,13 +241,13 @@ def _begin_for_send(db: sqlite3.Connection) -> bool:
 
 
 def refuse_async(remedy: str) -> NoReturn:
-    """Raise the `UsageError` for asynchronous code."""
+    """Raise a `UsageError` that says that SQLite can't be used from asynchronous code."""
     raise UsageError(f"SQLite has no asynchronous connections: {remedy}, or use PostgreSQL")
 
 
 @contextmanager
 def rows_as_tuples(db: sqlite3.Connection) -> Iterator[None]:
-    """Begin the block without a row factory, and restore the former one afterwards."""
+    """Remove the connection's row factory during the block, so that queries return tuples."""
     former, db.row_factory = db.row_factory, None
     try:
         yield

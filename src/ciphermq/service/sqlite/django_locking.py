@@ -23,7 +23,9 @@ _log = get_logger("client")
 
 
 def install(alias: str) -> None:
-    """Change the connections of a service's alias, if they are SQLite's. Idempotent."""
+    """Prepare the current and future connections of a Django alias, if they use SQLite.
+    Idempotent.
+    """
     _aliases.add(alias)
     import_module("django.db.backends.signals").connection_created.connect(_connected)
     for connection in django_connections.of_this_thread():
@@ -36,18 +38,19 @@ def _connected(connection: Any, **_: object) -> None:
 
 
 def prepare_connection(connection: Any) -> None:
-    """Change one of Django's connections to SQLite. Idempotent."""
+    """Add our execute wrapper to one of Django's SQLite connections. Idempotent."""
     settings = connection.settings_dict
     is_deferred = str(settings["OPTIONS"].get("transaction_mode")).upper() == "DEFERRED"
     if settings["ATOMIC_REQUESTS"] and not (is_deferred or connection.is_in_memory_db()):
         _warn_of_atomic_requests(connection.alias)
     if not any(isinstance(each, _Statements) for each in connection.execute_wrappers):
-        # Not the last: Django removes that one at the end of an `execute_wrapper` block.
+        # Insert first, because Django removes the last wrapper when an `execute_wrapper` block
+        # ends.
         connection.execute_wrappers.insert(0, _Statements())
 
 
 class _Statements:
-    """The execute wrapper of one connection."""
+    """Django's execute wrapper for one connection: makes BEGIN immediate, and watches cursors."""
 
     def __init__(self) -> None:
         self._cursors = OpenCursors()

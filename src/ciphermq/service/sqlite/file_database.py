@@ -24,7 +24,7 @@ from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
 
 
 class SqliteFileDatabase(SqliteDatabase):
-    """The application gets connections of `sqlite3`."""
+    """A SQLite database whose `db` is a plain `sqlite3.Connection`."""
 
     is_guest = False
 
@@ -43,13 +43,16 @@ class SqliteFileDatabase(SqliteDatabase):
         return self._path
 
     def _set_up(self, db: Any) -> None:
-        """Call the application's hooks. Our own queries need tuples, so its row factory waits."""
+        """Run the application's `on_connect` hooks. Our own queries need tuples, so the
+        application's row factory is set aside until the application gets the connection.
+        """
         for function in self._on_connect:
             function(db)
         if self._on_connect:
             db.commit()
             db.isolation_level = None
-            db.execute("PRAGMA synchronous = FULL")  # "done" must survive a power cut
+            # A hook may have lowered this setting, but a handled message must survive a power cut.
+            db.execute("PRAGMA synchronous = FULL")
         db.applications_rows, db.row_factory = db.row_factory, None
         db.outbox_store = None
 
@@ -96,7 +99,8 @@ class SqliteFileDatabase(SqliteDatabase):
                 with store.transaction(), _guarding(db):
                     yield db
                 return
-            store.run("BEGIN IMMEDIATE")  # `on_start` may use `executescript`, which commits
+            # Begin by hand, because an `on_start` function may call `executescript`, which commits.
+            store.run("BEGIN IMMEDIATE")
             with db, _guarding(db, may_commit=True), self.enclosing(db):
                 yield db
 
@@ -138,8 +142,11 @@ class SqliteSharedTransaction(SharedTransaction):
 
 @contextmanager
 def _raising_integrity_errors() -> Iterator[None]:
-    """A deferred constraint fails at the Inbox's commit, but it is the handler's error. As an
-    `InboxError`, it would end the service at each delivery of its message."""
+    """Raise the handler's `IntegrityError` in place of the `InboxError` that wraps it.
+
+    A deferred constraint fails only at the Inbox's commit, but is the handler's fault. As an
+    `InboxError`, it would end the service at each delivery of the message.
+    """
     try:
         yield
     except InboxError as error:

@@ -1,8 +1,8 @@
-"""Keeps a transaction in SQLite whole while the application has its connection.
+"""Stops the application from ending a SQLite transaction that the service must commit.
 
-A handler's own commit would lack the Inbox's entry, and be repeated at each attempt. So would each
-write after a rollback, which SQLite also makes by itself: for ``INSERT OR ROLLBACK``, a trigger's
-``RAISE(ROLLBACK)`` or a full disk.
+If a handler committed by itself, its writes would lack the Inbox's entry, and be repeated at each
+attempt. The same holds for writes after a rollback. SQLite can also roll back by itself: for
+``INSERT OR ROLLBACK``, a trigger's ``RAISE(ROLLBACK)`` or a full disk.
 """
 
 from __future__ import annotations
@@ -45,14 +45,16 @@ def _warn_of_foreign_keys() -> None:
 
 
 class SqliteGuard:
-    """The callbacks of one block."""
+    """The SQLite callbacks that watch the application's statements during one transaction."""
 
     def __init__(self, db: sqlite3.Connection, may_commit: bool) -> None:
         self.refusal = ""
         self.savepoints = 0
-        """Savepoints that were made, less those that were released."""
+        """How many savepoints were created, minus how many were released."""
         self.defers_keys = False
-        """Whether the one setting was changed that lasts until the commit."""
+        """Whether `PRAGMA defer_foreign_keys` was set, the only setting that lasts until the
+        commit.
+        """
         self._db = db
         self._may_commit = may_commit
         self._has_foreign_keys = bool(db.execute("PRAGMA foreign_keys").fetchone()[0])
@@ -63,7 +65,9 @@ class SqliteGuard:
         return bool(self.refusal or self.savepoints or self.defers_keys)
 
     def authorise(self, action: int, first: str | None, second: str | None, *_: object) -> int:
-        """Is asked when SQLite compiles a statement."""
+        """Allow or deny a statement. SQLite calls this authoriser when it compiles the
+        statement.
+        """
         if action == sqlite3.SQLITE_PRAGMA and second:
             self.defers_keys |= str(first).lower() == "defer_foreign_keys"
         if action == sqlite3.SQLITE_PRAGMA and second and str(first).lower() == "foreign_keys":
@@ -79,7 +83,11 @@ class SqliteGuard:
         return sqlite3.SQLITE_OK if self._db.in_transaction else self._refuse(_ENDED)
 
     def trace(self, statement: str) -> None:
-        """The authoriser isn't asked again for a statement that Python has cached."""
+        """Count savepoints, and interrupt a statement that runs after the transaction has ended.
+
+        `authorise` is not enough, because SQLite doesn't call it again for a statement that Python
+        has cached.
+        """
         if found := _SAVEPOINT.match(statement):
             self.savepoints += 1 if found[1] else -1
         if not (self._may_commit or self._db.in_transaction):
@@ -87,7 +95,9 @@ class SqliteGuard:
             self._db.interrupt()
 
     def close(self) -> None:
-        """Stands in for the connection's method."""
+        """Refuse to close the connection. This replaces the connection's `close` during the
+        block.
+        """
         self._refuse(_ENDS)
         raise UsageError(_ENDS)
 
@@ -100,7 +110,7 @@ class SqliteGuard:
 def guarding(
     db: sqlite3.Connection, rows: Any, *, owner: Any, may_commit: bool = False
 ) -> Iterator[SqliteGuard]:
-    """The application's block on a connection, with the row factory `rows`.
+    """Guard `db` while the application uses it, and give it the row factory `rows`.
 
     `owner` is what the application could close: the connection, or an ORM's object around it.
     Raises `UsageError` if anything was refused, even if the block has caught that error.
@@ -128,11 +138,13 @@ def guarding(
 
 @contextmanager
 def cancelling(db: sqlite3.Connection) -> Iterator[Callable[[], None]]:
-    """Yields a function with which any thread makes the block's long statements fail.
+    """Yield a function that any thread can call to make the block's long statements fail.
 
-    Not for the main thread: sqlite3 would swallow what a signal handler raises during a check.
+    Don't use this in the main thread: sqlite3 would swallow an exception that a signal handler
+    raises inside the progress handler.
     """
-    # Not `interrupt`: while a cursor is half read, that would hit our own statements too.
+    # We avoid `db.interrupt()`, because while a cursor is half read it would abort our own later
+    # statements too.
     cancelled = threads.Event()
     db.set_progress_handler(cancelled.is_set, _STEPS)
     try:

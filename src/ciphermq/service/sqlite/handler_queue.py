@@ -19,23 +19,31 @@ from typing import Final
 from ciphermq._common import clock, threads
 
 _LONGEST_RUN: Final = 2.0
-"""Seconds of work between two pauses. A view gives up after five seconds by default."""
+"""Seconds for which handlers work between two pauses. By default, a web view waits only five
+seconds for the write lock.
+"""
 _PAUSE: Final = 0.11
 _MOST_PAUSES: Final = 3
-"""A pause in which somebody has written is repeated, since other writers may have missed it."""
+"""The most pauses in a row. If somebody wrote during a pause, the pause is repeated, because other
+writers may have missed their chance.
+"""
 _LONGEST_WAIT: Final = 10.0
-"""Behind a slower job, a handler goes on to wait in SQLite, whose timeout reports an outage."""
+"""Seconds that a handler waits behind one slow handler. After that it waits in SQLite instead,
+whose timeout is reported as an outage.
+"""
 _POLL: Final = 0.01
 """Seconds between two attempts to get the lock that other processes' handlers share."""
 
 
 class HandlerQueue:
-    """The handlers' transactions on one file, in the order of their arrival."""
+    """Runs the handlers' transactions on one file one at a time, in the order of their arrival."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._tickets: deque[threads.Event] = deque()
-        """One for each handler that is in the queue. The first is set."""
+        """An event for each handler in the queue. The first handler's event is set, which lets it
+        run.
+        """
         self._busy_since = 0.0
         self._busy_until = 0.0
 
@@ -70,7 +78,8 @@ class HandlerQueue:
             self._tickets[0].set()
         try:
             head = None
-            while not ticket.is_set() and self._tickets[0] is not head:  # the queue moves
+            # Keep waiting only as long as the queue moves.
+            while not ticket.is_set() and self._tickets[0] is not head:
                 head = self._tickets[0]
                 ticket.wait(_LONGEST_WAIT)
             yield
@@ -91,9 +100,10 @@ def _pause(data_version: Callable[[], object]) -> None:
 
 @contextmanager
 def _first_among_processes(file: Path) -> Iterator[None]:
-    """Hold a lock on the database's log, if it has one, against other workers' handlers.
+    """Lock the database's WAL file, if there is one, to keep out the handlers of other processes.
 
-    SQLite itself never locks that file. Closing a descriptor of the database would drop its locks.
+    SQLite itself never locks the WAL file. We can't use the database file, because closing a
+    descriptor of that file would drop SQLite's locks.
     """
     try:
         descriptor = os.open(f"{file}-wal", os.O_RDONLY | os.O_CLOEXEC)
@@ -106,7 +116,8 @@ def _first_among_processes(file: Path) -> Iterator[None]:
         _wait_for_lock(descriptor)
         yield
     finally:
-        with suppress(OSError):  # a child that the handler has forked would keep the lock
+        # Unlock explicitly: a child that the handler has forked would otherwise keep the lock.
+        with suppress(OSError):
             fcntl.flock(descriptor, fcntl.LOCK_UN)
         os.close(descriptor)
 

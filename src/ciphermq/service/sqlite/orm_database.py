@@ -1,7 +1,8 @@
 """A service's database in SQLite, on the connections of Django or SQLAlchemy.
 
-The Inbox begins and commits on the driver's connection, as it does for a file. The ORM's own
-transaction is around that. It finds nothing left to commit, but allows savepoints and runs hooks.
+The Inbox begins and commits on the driver's connection, as it does without an ORM. The ORM's own
+transaction encloses the Inbox's. The ORM finds nothing left to commit, but its transaction allows
+savepoints and runs the commit hooks.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ _DISK_FAILED: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
 
 
 class SqliteOrmDatabase(SqliteDatabase):
-    """The application's file, which keeps its owner and its permissions."""
+    """The SQLite file of the application's ORM. The file keeps its owner and its permissions."""
 
     is_guest = True
 
@@ -79,21 +80,24 @@ class SqliteOrmDatabase(SqliteDatabase):
         self._found: Path | None = None
 
     def _file(self) -> Path:
-        # Only a connection knows what a URI, a relative name or a `creator` has led to.
+        # The ORM may be configured with a URI, a relative name or a `creator`, so we ask a
+        # connection which file it has opened.
         if self._found is None:
             with _as_store_error(temporary=False), self._source.connect() as connection:
                 self._found = _file_of(sqlite_connection(connection))
         return self._found
 
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
-        """Any `concurrency` passes, since the same code may run on PostgreSQL in production."""
+        """Check `is_async` only. Any `concurrency` is accepted, since the same code may run on
+        PostgreSQL in production.
+        """
         self._source.check(is_async=is_async)
 
     def open(self) -> OutboxStore[Any]:
         try:
             self._file()
         finally:
-            django_connections.close_all()  # this thread ends
+            django_connections.close_all()  # `open` runs in a thread that is about to end
         if isinstance(source := self._source, AlchemySource) and isinstance(
             source.engine.pool, import_module("sqlalchemy.pool").StaticPool
         ):
@@ -102,7 +106,7 @@ class SqliteOrmDatabase(SqliteDatabase):
                 "engine's `poolclass`"
             )
         with self._connect() as store:
-            store.use_wal()  # or each commit would wait for all readers
+            store.use_wal()  # without WAL, each commit would wait for all readers
         if isinstance(source, AlchemySource):
             renew_stale_pool(source.engine, FileIdentity(self._file()))
         return super().open()
@@ -136,7 +140,8 @@ class SqliteOrmDatabase(SqliteDatabase):
             ):
                 yield (shared := _OrmSharedTransaction(self, borrowed, guard))
                 work.keep_first(shared.count)
-            among_handlers.close()  # the commit hooks may be slow, and hold no lock
+            # let other handlers run: the hooks may be slow, and hold no lock
+            among_handlers.close()
             shared.committed()
 
     @contextmanager
@@ -144,7 +149,7 @@ class SqliteOrmDatabase(SqliteDatabase):
         self._source.check(is_async=False)
         with ExitStack() as stack:
             stack.enter_context(self.waking_relay())
-            if alone:  # its thread ends
+            if alone:  # an `on_start` function, whose thread is about to end
                 stack.callback(django_connections.close_all)
             elif (continued := self._source.scope_transaction()) is not None:
                 yield stack.enter_context(continued)
@@ -170,7 +175,7 @@ class SqliteOrmDatabase(SqliteDatabase):
                 raise
 
     def without_entry(self, connection: object) -> AbstractContextManager[object]:
-        """SQLite's `Begin`."""
+        """Open a guarded transaction without an Inbox entry. This is the `Begin` for SQLite."""
 
         @contextmanager
         def begin(raw: sqlite3.Connection) -> Iterator[None]:
@@ -185,7 +190,7 @@ class SqliteOrmDatabase(SqliteDatabase):
     def _begun(
         self, connection: Any, begin: Callable[[sqlite3.Connection], AbstractContextManager[object]]
     ) -> Iterator[SqliteGuard]:
-        """A guarded transaction. It has been committed if the block ends without an error."""
+        """Open a guarded transaction, and commit it if the block ends without an error."""
         raw = sqlite_connection(connection)
         rows = raw.row_factory
         with (
@@ -213,13 +218,15 @@ class SqliteOrmDatabase(SqliteDatabase):
                 )
         elif hasattr(connection, "engine"):
             is_sources = isinstance(source, AlchemySource) and connection.engine is source.engine
-            if not connection.in_transaction():  # or its `commit` would do nothing
+            # without a transaction, its `commit` would do nothing
+            if not connection.in_transaction():
                 connection.begin()
             prepare_engine(connection.engine)  # it may be a second engine for the same file
             read_ahead_on(connection)
         else:
             is_sources = False
-        if is_sources and self._found is None:  # the pool may have no second connection
+        # Learn the file from this connection, because the pool may have no second one to ask.
+        if is_sources and self._found is None:
             self._found = _file_of(raw)
         added = super().add(raw, message, options)
         note_send(db)
@@ -244,7 +251,8 @@ class _OrmSharedTransaction(SharedTransaction):
         self._parts.append(part)
         self.count += 1
         self._context_of_hooks = copy_context()
-        # Hooks may read a thread's state, which the next call would change.
+        # Commit hooks may read thread-local state that the next call would change. So a call with
+        # hooks ends the transaction.
         if self._guard.has_state:
             self.ends_because = HAS_SQLITE_STATE
         elif part.has_hooks():
@@ -261,8 +269,11 @@ class _OrmSharedTransaction(SharedTransaction):
 
 @contextmanager
 def _orm_transaction(connection: Any, raw: Any) -> Iterator[None]:
-    """The ORM's transaction, in which the driver's connection has none and begins none."""
-    is_always_open = getattr(raw, "autocommit", None) is False  # from Python 3.12 on
+    """Open the ORM's transaction, but leave the driver's connection outside any transaction, so
+    that the store can begin its own.
+    """
+    # Python 3.12 added `autocommit`. If it is False, the driver always has a transaction open.
+    is_always_open = getattr(raw, "autocommit", None) is False
     if raw.in_transaction and not is_always_open:
         raise UsageError("the connection is in the middle of another transaction: commit it first")
     is_django = django_alias(connection) is not None
@@ -274,7 +285,8 @@ def _orm_transaction(connection: Any, raw: Any) -> Iterator[None]:
                     stack.enter_context(atomic(connection.alias))
                 else:
                     stack.enter_context(connection.begin())
-                # Only outside of a transaction can the store make its commit durable.
+                # End the driver's transaction, because the store can make its commit durable only
+                # if it starts outside one.
                 if is_always_open:
                     raw.autocommit = True
                     stack.callback(setattr, raw, "autocommit", False)
@@ -284,7 +296,8 @@ def _orm_transaction(connection: Any, raw: Any) -> Iterator[None]:
     except (InboxError, StoreError) as error:
         if not isinstance(cause := error.__cause__, sqlite3.IntegrityError):
             raise
-        # A deferred constraint, such as each foreign key of Django's, is the application's error.
+        # A deferred constraint, such as any Django foreign key, fails at our commit. That is the
+        # application's error, so we raise the ORM's own class.
         if is_django:
             raise import_module("django.db").IntegrityError(*cause.args) from cause
         raise import_module("sqlalchemy.exc").IntegrityError("COMMIT", None, cause) from cause
@@ -292,7 +305,9 @@ def _orm_transaction(connection: Any, raw: Any) -> Iterator[None]:
 
 @contextmanager
 def _as_store_error(*, temporary: bool = True) -> Iterator[None]:
-    """It is never a message's fault that no transaction can begin."""
+    """Convert a database error of the block to `StoreError`, because a failure to connect or to
+    begin is never a message's fault.
+    """
     try:
         yield
     except Exception as error:
@@ -305,7 +320,9 @@ def _as_store_error(*, temporary: bool = True) -> Iterator[None]:
 
 @contextmanager
 def _requeuing_in_outages() -> Iterator[None]:
-    """Tell a failing disk from a handler's mistake, since an ORM has one class for both."""
+    """Re-raise a disk failure as SQLite's own error, so that it counts as an outage. An ORM uses
+    one exception class for disk failures and for a handler's mistakes.
+    """
     try:
         yield
     except Exception as error:

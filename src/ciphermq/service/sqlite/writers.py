@@ -14,15 +14,21 @@ from ciphermq.errors import StoreError
 
 
 class WriterQueue:
-    """SQLite's own waiting writers poll, and one of many may never get the lock."""
+    """A lock for the process's writers. SQLite's own waiting writers poll, so one of many may never
+    get the write lock.
+    """
 
     def __init__(self) -> None:
         self._locks: dict[int, threading.Lock] = {}
-        """By process: a forked child lacks the thread that would release its parent's."""
+        """The lock, by process id. A forked child needs a new lock, because it lacks the thread
+        that would release the parent's.
+        """
 
     @contextmanager
     def first(self) -> Iterator[None]:
-        """Wait for the others. Any thread may end the block."""
+        """Wait for the other writers, and keep them out during the block. Any thread may end the
+        block.
+        """
         lock = self._locks.setdefault(os.getpid(), threading.Lock())
         if not lock.acquire(blocking=False):
             with _with_spare_thread():
@@ -40,10 +46,10 @@ class WriterQueue:
 
 @contextmanager
 def _with_spare_thread() -> Iterator[None]:
-    """In a thread of AnyIO's pool, let that pool start another for the time of the block.
+    """Grow AnyIO's thread pool by one during the block, if this thread belongs to that pool.
 
-    FastAPI enters a dependency in one thread, and needs another for the route. If all threads
-    waited here, the request that has the lock would get none.
+    FastAPI enters a dependency in one thread, and needs another thread for the route. If all of the
+    pool's threads waited here, the request that holds the lock could never finish.
     """
     if not _resize_pool(+1):
         yield
@@ -63,6 +69,6 @@ def _resize_pool(change: int) -> bool:
 
     try:
         import_module("anyio.from_thread").run_sync(resize)
-    except RuntimeError:  # this thread is not of that pool
+    except RuntimeError:  # this thread doesn't belong to AnyIO's pool
         return False
     return True
