@@ -26,13 +26,19 @@ from ciphermq.protocol.message import Payload
 from ciphermq.protocol.topology import DeadInfo
 
 _FLUSHED_TOGETHER: Final = 8
-"""Finished batches for one commit of the Inbox: every commit costs one disk sync."""
+"""How many finished batches are collected for one commit of the Inbox, since each commit costs a
+disk sync.
+"""
 _RUNS_AS_ONE: Final = 16
-"""The most runs of one batch that count as one finished batch."""
+"""A finished run counts towards `_FLUSHED_TOGETHER` as its share of its batch, but this many runs
+always count as a whole batch.
+"""
 
 
 class DeliveryHolder(Protocol):
-    """Keeps the batch until it is settled: the broker, or an Inbox that stores payloads."""
+    """Whatever holds a delivered batch until it is settled: the broker, or an Inbox that stores
+    payloads.
+    """
 
     @property
     def lost(self) -> bool:
@@ -41,24 +47,29 @@ class DeliveryHolder(Protocol):
     def ack(self, bits: Bitmap) -> None:
         """Ack these messages.
 
-        Messages that are already settled, or lost with their connection, are no error.
+        It is no error if a message is already settled, or was lost with its connection.
         """
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
         """Redeliver these messages later (`requeue`), or dead-letter them with the reason."""
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        """Redeliver these messages after `delay` seconds; None: after the usual time.
+        """Redeliver these messages after `delay` seconds, or after the default backoff if it is
+        None.
 
-        Without `tried`, no delivery attempt is counted.
+        A delivery attempt is counted only if `tried` is true.
         """
 
     def release(self, bits: Bitmap) -> None:
-        """The receiver is stopping: requeue these messages without counting a delivery attempt."""
+        """Requeue these messages without counting a delivery attempt, because the receiver
+        stops.
+        """
 
 
 class RunDelivery:
-    """Settles a run's messages in the batch that carries them (a `DeliveryHolder`)."""
+    """The `DeliveryHolder` of one run. It settles the run's messages in the batch that carries
+    them.
+    """
 
     __slots__ = ("start", "whole")
 
@@ -92,44 +103,51 @@ BatchKey = tuple[str, str | None, bytes]
 """A batch's queue, sender and id."""
 
 Answer = Callable[[str, str, Payload, Mapping[str, str] | None, str | None, bytes | None], Any]
-"""Sends a reply: to that client, for its request of that number, with headers, content type and
-perhaps a batch id. An asynchronous client returns an awaitable."""
+"""A function that sends a reply. It takes the requester's client id, the request's number, the
+payload, the headers, the content type and an optional batch id. An asynchronous client's function
+returns an awaitable.
+"""
 
 
 class AckStore(Protocol):
-    """Remembers done messages across crashes: `Inbox`."""
+    """The part of an Inbox that remembers done messages across crashes."""
 
     def finish(self, done: Sequence[tuple[BatchAcks, Bitmap]]) -> None:
-        """Commit together that these messages are done."""
+        """Record in one commit that these messages are done."""
 
 
 class NumberListener(Protocol):
-    """Learns which messages of watched streams are settled: `GapWatch`. Any thread may call it."""
+    """Is told which numbered messages are settled, from any thread. `GapWatch` implements this."""
 
     def acked(self, origin: DeliveryInfo, bits: Bitmap, *, stored: bool) -> None:
-        """These messages are acked. `stored`: an Inbox has their numbers."""
+        """Note that these messages are acked. `stored` says whether an Inbox has stored their
+        numbers.
+        """
 
     def returning(
         self, origin: DeliveryInfo, bits: Bitmap, send: Callable[[], None], *, block: bool = True
     ) -> None:
-        """These messages have failed. Store their numbers, and then `send` the nack.
+        """Store the numbers of these failed messages, and then call `send`, which sends their nack.
 
-        Without `block`, a write that this thread would have to make is left to the next check.
+        If `block` is false and this thread would have to write to the Inbox, the write is left to
+        the next check for gaps.
         """
 
 
 OnSettled = Callable[["DeliveryInfo", Bitmap, bool], None]
-"""Is told of messages whose sender wants a receipt: that the Inbox has committed them as done, or
-(True) that they were rejected. Any thread may call it."""
+"""A callback for settled messages whose sender wants a receipt. Its last argument is True if they
+were rejected, and False if the Inbox has committed them as done. Any thread may call it.
+"""
 
 
 RetryInPlace = Callable[["BatchAcks", Bitmap, float | None, bool], bool]
-"""Is offered each requeue, with its delay and whether it counts as an attempt. True: it retries
-the messages itself, so they stay unacked at the broker."""
+"""A callback that is offered each requeue, with the delay and whether it counts as an attempt. It
+returns True if it will retry the messages itself. They then stay unacked at the broker.
+"""
 
 
 class BatchAcks:
-    """The state of one delivered batch's messages: open, acked, flushed."""
+    """The ack state of one delivered batch. Each message goes from open to acked to flushed."""
 
     __slots__ = (
         "_flusher",
@@ -152,19 +170,23 @@ class BatchAcks:
         self.open = live
         """Messages that the application has not settled."""
         self.acked: Bitmap = 0
-        """Acked by the application, and not flushed."""
+        """Messages that the application has acked, and whose acks have not been flushed yet."""
         self.answered: Bitmap = 0
-        """Messages whose receipts have gone ahead of their acks."""
+        """Messages whose receipts were sent before their acks were flushed."""
         self.committed: Bitmap = 0
         """Messages that the Inbox has recorded as done."""
         self.in_transaction: Bitmap = 0
-        """Messages whose effect is being written. Their acks stand or fall with that commit."""
+        """Messages in an open Inbox transaction. Their acks count only if that transaction
+        commits.
+        """
         self.nacked: Bitmap = 0
         """Messages that the application has nacked, released or rejected."""
         self.timed_out: Bitmap = 0
         """Messages whose handlers have timed out, so that no transaction may complete them."""
         self.unshared: Bitmap = 0
-        """Messages whose shared transaction has failed, so that each needs its own."""
+        """Messages whose shared transaction has failed, so that each needs a transaction of its
+        own.
+        """
         self.delivery = delivery
         self._flusher = flusher
         flusher.hold(self)
@@ -176,11 +198,11 @@ class BatchAcks:
 
     @property
     def answer(self) -> Answer | None:
-        """Sends the replies to its messages."""
+        """The function that sends replies to the batch's messages."""
         return self._flusher.answer
 
     def ack(self, bits: Bitmap) -> None:
-        """The application has acked these messages."""
+        """Note that the application has acked these messages. The flusher sends the acks."""
         with self._flusher.lock:
             bits &= self.open
             if bits:
@@ -197,7 +219,7 @@ class BatchAcks:
         detail: str = "",
         receipt: bool = True,
     ) -> None:
-        """The application could not handle these messages now, or (not `requeue`) never will.
+        """Requeue these messages, or make them dead letters if `requeue` is false.
 
         Messages whose effect is already committed are acked: otherwise they would be handled twice.
         """
@@ -235,7 +257,9 @@ class BatchAcks:
             send()
 
     def redelivery(self, bits: Bitmap) -> BatchAcks:
-        """A new state for messages that are retried in place. The last attempt can't end them."""
+        """Return a new ack state for messages that are retried in place, so that the previous
+        attempt can no longer settle them.
+        """
         origin = msgspec.structs.replace(
             self.origin, redelivered=True, redeliveries=self.origin.redeliveries + 1
         )
@@ -249,8 +273,8 @@ class BatchAcks:
             numbers.returning(self.origin, bits, send, block=block)
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        """The application wants these messages again after `delay` seconds; None: after the usual
-        time.
+        """Requeue these messages for redelivery after `delay` seconds, or after the default backoff
+        if `delay` is None.
         """
         if delay is None and tried:
             self.nack(bits, requeue=True)
@@ -266,9 +290,11 @@ class BatchAcks:
                 self._flusher.note(self)
 
     def take_away(self, bits: Bitmap, *, tried: bool) -> None:
-        """Requeue these messages in place of the application, or ack them if they are committed.
+        """Requeue these messages on the application's behalf, or ack those that are already
+        committed.
 
-        The caller has the lock. This never waits for the Inbox, which a handler may be using.
+        The caller must hold the flusher's lock. This method never waits for the Inbox, which a
+        handler may be using.
         """
         early = bits & self.acked & self.in_transaction & ~self.committed
         bits = bits & self.open | early
@@ -281,14 +307,18 @@ class BatchAcks:
         self._flusher.taken_away(self)
 
     def begin_transaction(self, bits: Bitmap) -> Bitmap:
-        """A transaction of the Inbox begins. Returns the messages for `end_transaction`."""
+        """Note that an Inbox transaction begins for these messages. Return the unsettled ones, to
+        be passed to `end_transaction`.
+        """
         with self._flusher.lock:
             bits &= self.open
             self.in_transaction |= bits
             return bits
 
     def end_transaction(self, bits: Bitmap) -> None:
-        """It has ended. Acks from inside it are sent, or taken back unless they are `committed`."""
+        """Note that the transaction has ended. Acks that were made inside it are sent if their
+        messages are `committed`, and undone otherwise.
+        """
         with self._flusher.lock:
             self.in_transaction &= ~bits
             if early := bits & self.acked:
@@ -298,7 +328,9 @@ class BatchAcks:
                 self._flusher.transaction_ended(self)
 
     def forget(self, bits: Bitmap) -> None:
-        """Another receiver that shares the Inbox has done these messages."""
+        """Ack these messages as duplicates: another receiver that shares the Inbox has done
+        them.
+        """
         if not bits:
             return
         with self._flusher.lock:
@@ -307,13 +339,15 @@ class BatchAcks:
             self.ack(bits)
 
     def drop(self, bits: Bitmap) -> None:
-        """The application has not got these messages, and they will be redelivered."""
+        """Stop tracking these messages. The application has not got them, and they will be
+        redelivered.
+        """
         with self._flusher.lock:
             self.open &= ~bits
             self._flusher.note(self)
 
     def release(self) -> None:
-        """This receiver will not settle the open messages."""
+        """Requeue all unsettled messages without counting a delivery attempt."""
         with self._flusher.lock:
             bits, self.open = self.open, 0
             if bits:
@@ -323,7 +357,7 @@ class BatchAcks:
 class AckFlusher:
     """Collects the acks of one receiver, and flushes them to the Inbox, then to the broker.
 
-    It has no clock: its owner calls `flush` in time while acks are `unflushed`.
+    The flusher has no timer. While acks are `unflushed`, its owner must call `flush` in time.
     """
 
     def __init__(
@@ -337,13 +371,15 @@ class AckFlusher:
         on_settled: OnSettled | None = None,
         commit_later: Callable[[], None] | None = None,
     ) -> None:
-        """`on_unflushed` is called when the first ack waits to be flushed.
+        """Create the flusher. `on_unflushed` is called when the first ack starts to wait for a
+        flush.
 
-        `on_done` is called with the number of messages that are done and only wait for the Inbox's
-        commit. It is called when another batch is done, and with the remaining number before the
+        `on_done` is called with the number of done messages that only wait for the Inbox's commit.
+        That happens whenever a batch is finished, and again with the remaining number before the
         broker gets the acks.
 
-        `commit_later` takes the place of the Inbox's commit in `flush`, which must not wait then.
+        If `commit_later` is given, `flush` calls it instead of committing to the Inbox, and so
+        never blocks.
         """
         self.lock = threading.RLock()
         """Held during every change: several threads may settle a receiver's messages."""
@@ -375,14 +411,15 @@ class AckFlusher:
         return list(self._held.values())
 
     def hold(self, settling: BatchAcks) -> None:
-        """The receiver has got this batch."""
+        """Start to track a batch that the receiver has got."""
         self._held[id(settling)] = settling
         if self.memory is not None:
             self._by_batch[_batch_of(settling.origin)].append(settling)
 
     def unacked(self, origin: DeliveryInfo) -> Bitmap:
-        """Unsettled messages of that batch from another delivery, which the Inbox does not know as
-        done. Deliveries whose connection has ended don't count."""
+        """Return the messages of this batch that the receiver still holds from another delivery,
+        and that the Inbox doesn't know as done. Deliveries whose connection has ended don't count.
+        """
         bits = 0
         for settling in self._by_batch.get(_batch_of(origin), ()):
             if not settling.delivery.lost:
@@ -390,40 +427,46 @@ class AckFlusher:
         return bits
 
     def settle_twins(self, origin: DeliveryInfo, bits: Bitmap, delivery: DeliveryHolder) -> None:
-        """Settle the second copies of `unacked` messages.
+        """Requeue the second copies of messages that are still `unacked` in an earlier delivery.
 
-        They are requeued, and never acked: the broker may have taken the first delivery back, or
-        that one may still be rejected and purged. Once it is done, the Inbox filters the copies.
+        The copies must not be acked: the broker may have taken the first delivery back, or the
+        first delivery may yet be rejected and purged. Once a message is done, the Inbox filters its
+        copies.
         """
         if origin.receipts or self.retry_in_place is not None:
-            # A slow handler, or its retries, must not use up the attempts of the copies.
+            # Count no attempt, or the copies would use up their attempts while the first delivery's
+            # handler is slow or is being retried.
             delay = retry_policy.backoff(origin.redeliveries + 1)
             delivery.requeue_later(bits, delay=delay, tried=False)
         else:
             delivery.nack(bits, requeue=True, reason="", detail="")
 
     def has_unflushed(self, origin: DeliveryInfo, bits: Bitmap) -> bool:
-        """Whether the ack of one of these messages waits for the Inbox's commit."""
+        """Return whether the ack of one of these messages waits for the Inbox's commit."""
         return any(each.acked & bits for each in self._by_batch.get(_batch_of(origin), ()))
 
     def holds_another(self, origin: DeliveryInfo) -> bool:
-        """Whether the receiver has another batch to which the sender has given the same id."""
+        """Return whether the receiver holds a different batch to which the sender has given the
+        same id.
+        """
         held = self._by_batch.get(_batch_of(origin), ())
         return any(each.origin.digest != origin.digest for each in held)
 
     def duplicate(self, origin: DeliveryInfo, bits: Bitmap) -> None:
-        """These messages have arrived again, and the Inbox knows them as done."""
+        """Send a receipt for duplicates that the Inbox knows as done, and note their numbers."""
         self.receipt(origin, bits, rejected=False)
         self.note_duplicate(origin, bits)
 
     def note_duplicate(self, origin: DeliveryInfo, bits: Bitmap) -> None:
-        """Have the numbers stored that these duplicates have come with."""
+        """Tell the gap watch the stream numbers with which these duplicates have arrived."""
         if origin.sighting is not None and self.numbers is not None:
-            # An Outbox that was restored from a backup gives them other numbers.
+            # A duplicate can have a new number if the sender's Outbox was restored from a backup.
             self.numbers.acked(origin, bits, stored=False)
 
     def receipt(self, origin: DeliveryInfo, bits: Bitmap, *, rejected: bool) -> None:
-        """Have a receipt sent, if one is owed. Without an Inbox, none would be true."""
+        """Send a receipt if the sender wants one. A receiver without an Inbox sends none, because
+        it can't vouch that a message is durably done.
+        """
         if origin.receipts and bits and self.memory is not None and self._on_settled is not None:
             self._on_settled(origin, bits, rejected)
 
@@ -436,7 +479,9 @@ class AckFlusher:
             del self._by_batch[batch]
 
     def note(self, settling: BatchAcks) -> None:
-        """Messages of `settling` have been settled."""
+        """Update the flusher after messages of `settling` were settled, and flush if enough batches
+        are finished.
+        """
         share = 1.0
         if not settling.open:
             origin = settling.origin
@@ -454,7 +499,8 @@ class AckFlusher:
                 return
             if begins:
                 self._on_unflushed()
-            # A report for each small run would take quadratic time.
+            # Each report sums over all unflushed batches, so one for every small run would take
+            # quadratic time.
             is_due = share > 1 / _RUNS_AS_ONE or not len(self._unflushed) % _RUNS_AS_ONE
             if is_due and not settling.open:
                 self._report_done(sum(each.acked.bit_count() for each in self._unflushed.values()))
@@ -462,18 +508,22 @@ class AckFlusher:
             self._let_go(settling)
 
     def _answer(self, settling: BatchAcks) -> None:
-        """An ack may wait behind other messages' calls. A receipt must not: a key may need it."""
+        """Send the receipts of committed messages now, without waiting for the flush of their acks.
+
+        An ack may wait behind other messages' calls. A receipt must not, because the sender may be
+        holding back the next message with the same key.
+        """
         bits = settling.acked & settling.committed & ~settling.answered
         settling.answered |= bits
         self.receipt(settling.origin, bits, rejected=False)
 
     def _report_done(self, count: int) -> None:
-        if count != self._reported:  # a report may wake another thread
+        if count != self._reported:  # skip repeats, since a report may wake another thread
             self._reported = count
             self._on_done(count)
 
     def taken_away(self, settling: BatchAcks) -> None:
-        """Messages of `settling` have been settled where the Inbox can't be written."""
+        """Update the flusher after `BatchAcks.take_away`, without writing to the Inbox."""
         if settling.acked:
             self._unflushed[id(settling)] = settling
             self.flush_committed()
@@ -483,16 +533,20 @@ class AckFlusher:
                 self._let_go(settling)
 
     def transaction_ended(self, settling: BatchAcks) -> None:
-        """Acks of `settling` have waited for a transaction, perhaps past their `flush`."""
+        """Send the acks of `settling` that have waited for a transaction, and may have missed a
+        `flush`.
+        """
         if not settling.acked:
             self._unflushed.pop(id(settling), None)
         self.flush_committed()
         if self._commit_later is not None and self._unflushed:
-            self._on_unflushed()  # others were acked while these waited, and have set no timer
+            # Other messages were acked while these acks waited, and so have started no flush timer.
+            self._on_unflushed()
 
     def flush(self) -> None:
-        """Commit all collected acks, and send them to the broker; none is sent if the commit
-        fails."""
+        """Commit all collected acks to the Inbox, and then send them to the broker. If the commit
+        fails, no ack is sent.
+        """
         if self._commit_later is not None:
             self._finished = 0
             self._commit_later()
@@ -503,7 +557,7 @@ class AckFlusher:
         self.flush_committed()
 
     def uncommitted(self) -> list[tuple[BatchAcks, Bitmap]]:
-        """The acked messages that the Inbox doesn't know as done."""
+        """Return the acked messages that the Inbox has yet to record as done."""
         return [
             (settling, bits)
             for settling in self._unflushed.values()
@@ -511,10 +565,13 @@ class AckFlusher:
         ]
 
     def flush_committed(self) -> None:
-        """Send the acks that need no commit of the Inbox, which has one thread: any thread may call
-        this."""
+        """Send the acks that need no further commit of the Inbox.
+
+        Any thread may call this, because it doesn't use the Inbox, which belongs to one thread.
+        """
         if self.memory is not None and self._unflushed:
-            # A transaction of the application's may have committed some, or all.
+            # The application's own transaction may have committed some or all of the acked
+            # messages.
             left = (each.acked & ~each.committed for each in self._unflushed.values())
             self._report_done(sum(bits.bit_count() for bits in left))
         carriers: dict[DeliveryHolder, Bitmap] = {}
@@ -522,7 +579,7 @@ class AckFlusher:
             bits = settling.acked
             if self.memory is not None:
                 bits &= settling.committed
-            else:  # a fetched message, too, can be the work of a transaction
+            else:  # a fetched message has no Inbox, but can still be in a transaction
                 bits &= ~settling.in_transaction
             if not bits:
                 continue
@@ -530,7 +587,7 @@ class AckFlusher:
             if not settling.acked:
                 del self._unflushed[key]
             origin = settling.origin
-            if origin.receipts:  # first, so that the ack can wait for the receipt
+            if origin.receipts:  # the receipt goes first, so that the ack can wait for it
                 self.receipt(origin, bits & ~settling.answered, rejected=False)
             if type(run := settling.delivery) is RunDelivery:
                 carriers[run.whole] = carriers.get(run.whole, 0) | bits << run.start
@@ -540,17 +597,17 @@ class AckFlusher:
                 self.numbers.acked(origin, bits, stored=self.memory is not None)
             if not (settling.open or settling.acked):
                 self._let_go(settling)
-        for delivery, bits in carriers.items():  # one frame for all its runs
+        for delivery, bits in carriers.items():  # one ack frame for all runs of a batch
             delivery.ack(bits)
         if not self._unflushed:
             self._finished = 0
 
     def release(self) -> None:
-        """The receiver stops: flush the acks, return the rest."""
+        """Flush the acks and requeue all unsettled messages, because the receiver stops."""
         try:
             if self._commit_later is None:
                 self.flush()
-            else:  # the owner has waited for the last commit
+            else:  # the owner has already waited for the last commit
                 self._commit_later = lambda: None
                 self.flush_committed()
         finally:
@@ -565,56 +622,59 @@ def _batch_of(origin: DeliveryInfo) -> BatchKey:
 
 
 def sightings_of(settled: Iterable[tuple[DeliveryInfo, Bitmap]]) -> list[Sighting]:
-    """What to store about these settled messages, as far as their streams are watched."""
+    """Return the sightings to store for these settled messages. Unwatched streams have none."""
     found: list[tuple[Sighting, list[tuple[int, int]]]] = []
     for origin, bits in settled:
         if (sighting := origin.sighting) is not None and bits:
-            if not (found and found[-1][0] is sighting):  # the runs of a batch share one
+            # The runs of one batch share one sighting.
+            if not (found and found[-1][0] is sighting):
                 found.append((sighting, [*sighting.settled]))
             found[-1][1].extend(spans.of_bits(origin.first, bits if origin.first else 0))
     return [msgspec.structs.replace(each, settled=spans.of(numbers)) for each, numbers in found]
 
 
 class Carrier(msgspec.Struct, frozen=True):
-    """The batch that has carried a run of messages with other ids than its own."""
+    """The sealed batch in which a run of messages arrived. The run has a batch id of its own."""
 
     batch_id: bytes
     count: int
     digest: bytes
     start: int
-    """The index of the run's first message there."""
+    """The index of the run's first message in this batch."""
     again: bool
     """See `Numbering.again`."""
 
 
 class DeliveryInfo(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Where a batch comes from. An Inbox that stores payloads stores this with them."""
+    """The metadata of a batch's delivery. An Inbox that stores payloads stores this with them."""
 
     queue: str
     sender: str | None
-    """The client id of the signer; None when it is not signed."""
+    """The client id of the signer, or None if the batch is not signed."""
     batch_id: bytes
     count: int
     """Messages in the whole batch."""
     digest: bytes = b""
-    """Equal only for equal batches."""
+    """A digest that tells different batches with the same id apart."""
     created_ms: int = 0
     exchange: str = ""
     routing_key: str = ""
     redeliveries: int = 0
-    """The highest count of its messages; 0 at first."""
+    """The highest count of earlier deliveries among the batch's messages; 0 at first."""
     redelivered: bool = False
     published_ms: int = 0
     dead: DeadInfo | None = None
     max_tries: int | None = None
-    """The queue's limit; None: the broker didn't send it."""
+    """The queue's limit on delivery attempts, or None if the broker has not reported one."""
     receiver: str = ""
-    """The client or group as which it was opened; empty unless it is signed."""
+    """The client or group under whose name the batch was opened. Empty if it is not signed."""
     receipts: str = ""
     """See `Numbering.receipts`."""
     stream: bytes = b""
     first: int = 0
-    """The number of its first message in `stream`; 0: it has none."""
+    """The number of the batch's first message in `stream`, or 0 if the messages are not
+    numbered.
+    """
     carrier: Carrier | None = None
     sighting: Sighting | None = None
-    """None: its stream is not watched for gaps."""
+    """What the batch shows of its stream, or None if the stream is not watched for gaps."""

@@ -1,7 +1,7 @@
 """The opened messages of one receiver, until they are settled.
 
-The receive loop adds the opened batches here, in the application's thread, the only one that may
-use the application's Inbox.
+The receive loop adds opened batches to the buffer in the application's thread, because only that
+thread may use the application's Inbox.
 """
 
 from __future__ import annotations
@@ -29,15 +29,17 @@ from ciphermq.errors import AlreadyDone, ReceiverFault, UsageError
 from ciphermq.protocol import bitmap
 
 _OPENED_TOGETHER: Final = 8
-"""Batches for one commit of an Inbox that stores payloads. Without an Inbox, small ones: then
-their acks share a write."""
+"""How many batches are opened at a time for an Inbox that stores payloads, so that they share a
+commit. Without an Inbox, as many small batches are opened at a time, so that their acks share a
+write.
+"""
 _SMALL: Final = 64 * limits.KIB
 _LOOKED_UP_TOGETHER: Final = 64, 4 * limits.MIB
-"""Batches and their bytes for one round trip to an Inbox on another machine."""
+"""The most batches, and the most bytes, to look up in one round trip to a remote Inbox."""
 
 
 class ReceiveBuffer:
-    """One receiver's messages from opening to settling."""
+    """Holds one receiver's messages from when they are opened until they are settled."""
 
     def __init__(
         self,
@@ -53,10 +55,10 @@ class ReceiveBuffer:
         on_settled: OnSettled | None = None,
         on_commit_error: Callable[[Exception], None] | None = None,
     ) -> None:
-        """`limit`: how many messages to deliver in all; then `on_over` is called.
+        """Create the buffer. After `limit` messages have been delivered, `on_over` is called.
 
-        `on_unflushed`, `answer`: see `AckFlusher`. `on_done`: see `AckFlusher` too, unless the
-        Inbox stores payloads: then the broker has its acks already.
+        `on_unflushed`, `answer` and `on_done` are passed to `AckFlusher`. `on_done` is left out if
+        the Inbox stores payloads, because the broker then has its acks already.
 
         With `on_commit_error`, an Inbox on another machine commits in the background, and only
         `admit_async` and `close_async` wait for it.
@@ -64,7 +66,8 @@ class ReceiveBuffer:
         self._queue = queue
         given: object = inbox
         if not isinstance(given, InboxBase | None):
-            # Not its value: a database's URL may have a password.
+            # The error names only the type, because the value may be a database URL with a
+            # password.
             raise UsageError(f"inbox is an Inbox or a PostgresInbox, not a {type(given).__name__}")
         self.inbox = inbox
         self._left = limit
@@ -87,7 +90,9 @@ class ReceiveBuffer:
             commit_later=None if remote is None else self._commit_later,
         )
         self.lock = self._flusher.lock
-        """To be held around every call where threads share a receiver."""
+        """Where threads share a receiver, they must hold this lock around every call of the
+        buffer.
+        """
         self.unadmitted: list[UnsealedBatch] = []
         """Batches that the Inbox has not admitted yet."""
         self._ready: deque[Batch] = deque()
@@ -114,18 +119,18 @@ class ReceiveBuffer:
         self.wanted = max(self.wanted[0], batches), _LOOKED_UP_TOGETHER[1]
 
     def knows(self, arrival: UnsealedBatch) -> bool:
-        """Whether the Inbox will deliver nothing of this batch."""
+        """Return whether the Inbox will deliver nothing of this batch."""
         return self.inbox is not None and self.inbox.knows(arrival)
 
     @property
     def one_thread(self) -> bool:
-        """Whether there is an Inbox that belongs to one thread."""
+        """Whether the receiver has an Inbox that only one thread may use."""
         return self.inbox is not None and not isinstance(self.inbox, RemoteInbox)
 
     # --- delivering -----------------------------------------------------------------------------
 
     def next_message(self) -> Message | None:
-        """The next message to deliver; None: more must be opened first."""
+        """Return the next message to deliver, or None if more batches must be opened first."""
         message = self.next_uncounted()
         if self._left is not None and message is not None:
             self.count(1)
@@ -137,7 +142,8 @@ class ReceiveBuffer:
             if (batch := self._batch) is not None:
                 settling = batch.settling
                 if settling.delivery.lost:
-                    # The rest will be redelivered: the application would get it twice.
+                    # The broker will redeliver the rest of the batch. Drop it, or the application
+                    # would get those messages twice.
                     settling.drop(bitmap.of(message.index for message in self._remaining))
                 for message in self._remaining:
                     if settling.open >> message.index & 1:
@@ -148,11 +154,11 @@ class ReceiveBuffer:
             self._remaining = iter(self._batch)
 
     def next_batch(self) -> Batch | None:
-        """The next batch to deliver; None: more must be opened first."""
+        """Return the next batch to deliver, or None if more batches must be opened first."""
         batch = self._next_ready()
         if batch is not None and self._left is not None:
             if len(batch) > self._left:
-                # Messages beyond the limit return to the queue at the end.
+                # Messages beyond the limit are requeued when the receiver closes.
                 batch.narrow(bitmap.of(islice(bitmap.indices(batch.bits), self._left)))
             self.count(len(batch))
         return batch
@@ -166,13 +172,15 @@ class ReceiveBuffer:
                 self._on_over()
 
     def unread(self, messages: Sequence[Message]) -> None:
-        """Deliver these unsettled messages again, before all others."""
+        """Put these unsettled messages back at the front of the buffer, to be delivered again."""
         for _, run in groupby(reversed([*messages, *self._remaining]), lambda it: it.settling):
             some = list(run)
             self._ready.appendleft(batch_of(some[0], bitmap.of(each.index for each in some)))
 
     def put_back(self, message: Message) -> None:
-        """Leave a delivered message to `requeue_unstarted`."""
+        """Mark a message that was taken but never started, so that `requeue_unstarted`
+        requeues it.
+        """
         self._put_back.append(message)
 
     def requeue_put_back(self) -> None:
@@ -182,9 +190,10 @@ class ReceiveBuffer:
         self._put_back = []
 
     def requeue_unstarted(self, keeps: Callable[[DeliveryInfo], bool]) -> None:
-        """Requeue what the application hasn't got, oldest first. Any thread may call this.
+        """Requeue the messages that the application hasn't got, oldest first. Any thread may call
+        this.
 
-        `keeps`: whether a batch's unstarted messages stay here instead.
+        `keeps` returns whether a batch's unstarted messages are to stay in the buffer instead.
         """
         unstarted: defaultdict[BatchAcks, bitmap.Bitmap] = defaultdict(int)
         waiting: list[Message | Batch] = [*self._put_back]
@@ -203,13 +212,15 @@ class ReceiveBuffer:
         self.unadmitted = [each for each in self.unadmitted if keeps(each.origin)]
 
     def next_due(self) -> float | None:
-        """Seconds until a pending message or a check for gaps is due; None: neither is."""
+        """Return the seconds until a stored message or a check for gaps is due, or None if neither
+        is.
+        """
         stored = None if self.inbox is None else self.inbox.next_due(self._queue)
         check = None if self.gaps is None else self.gaps.next_due()
         return check if stored is None else stored if check is None else min(stored, check)
 
     def admit(self, arrivals: Sequence[UnsealedBatch]) -> None:
-        """Add opened batches.
+        """Add opened batches, and let the Inbox filter out their duplicates.
 
         Batches that an Inbox can't admit now are retried at the next call.
         """
@@ -237,7 +248,7 @@ class ReceiveBuffer:
         self.unadmitted = []
 
     def add(self, arrivals: Sequence[UnsealedBatch]) -> list[UnsealedBatch]:
-        """Add opened batches to those that are `unadmitted`, and return all of those."""
+        """Add opened batches to `unadmitted`, split into their runs, and return that list."""
         for arrival in arrivals:
             if arrival.numbering is None:
                 self.unadmitted.append(arrival)
@@ -246,8 +257,12 @@ class ReceiveBuffer:
         return self.unadmitted
 
     def _may_repeat_acked(self) -> bool:
-        """Whether finished messages among the opened ones may not be in the Inbox yet. A duplicate
-        is not marked as redelivered if the broker has stored it twice, or is hostile."""
+        """Return whether an opened batch may repeat an acked message that the Inbox has not
+        recorded yet.
+
+        The `redelivered` flag is not enough: a duplicate lacks it if the broker has stored the
+        message twice, or is hostile.
+        """
         return any(
             each.origin.redelivered or self._flusher.has_unflushed(each.origin, each.live)
             for each in self.unadmitted
@@ -268,17 +283,21 @@ class ReceiveBuffer:
     # --- current --------------------------------------------------------------------------------
 
     def hold(self, current: Message | Batch) -> None:
-        """Note that a loop starts to work on this message or batch."""
+        """Note that the application's loop starts to work on this message or batch."""
         self._current = current
 
     def finish(self) -> None:
-        """Ack this message or batch, because the loop asks for the next one."""
+        """Ack the current message or batch, because the application's loop asks for the next
+        one.
+        """
         current, self._current = self._current, None
         if current is not None:
             current.ack()
 
     def nack_current(self) -> None:
-        """The loop was left for an unknown reason: nack what it worked on."""
+        """Nack the current message or batch, because the application left its loop for an unknown
+        reason.
+        """
         current, self._current = self._current, None
         if current is not None:
             current.nack()
@@ -290,18 +309,21 @@ class ReceiveBuffer:
                 self._flusher.flush()
 
     def has_uncommitted(self) -> bool:
-        """Whether an ack waits for a commit of the Inbox."""
+        """Return whether an ack waits for a commit of the Inbox."""
         with self.lock:
             return self.inbox is not None and bool(self._flusher.uncommitted())
 
     def flush_committed(self) -> bool:
-        """Send the acks that need no commit of the Inbox; return whether others wait."""
+        """Send the acks that need no commit of the Inbox, and return whether other acks still
+        wait.
+        """
         self._flusher.flush_committed()
         return self._flusher.unflushed
 
     def close(self, error: BaseException | None) -> None:
-        """The receiver ends, by `error` or in order: settle the current message, return the
-        rest."""
+        """Settle the current message and requeue the rest. `error` is what has ended the receiver,
+        or None.
+        """
         self._settle_current(error)
         self._flusher.release()
 
@@ -328,14 +350,15 @@ def _wanted(inbox: InboxBase | None) -> tuple[int, int]:
         return _OPENED_TOGETHER, _SMALL
     if isinstance(inbox, RemoteInbox):
         return _LOOKED_UP_TOGETHER
-    # An Inbox without payloads can tell two deliveries of one batch apart only after the
-    # application has got the first.
+    # An Inbox that stores no payloads can tell two deliveries of one batch apart only after the
+    # application has got the first. So it gets one batch at a time.
     return (_OPENED_TOGETHER if inbox.store_payloads else 1), limits.PREFETCH_BYTES
 
 
 def _unrelated_to_message(error: BaseException) -> bool:
-    """Whether a block was left for a reason unrelated to its message: it was cancelled or
-    interrupted, or this machine's Inbox failed."""
+    """Return whether `error` is no fault of the current message: a cancellation, an interrupt, or a
+    fault of this machine, such as a failing Inbox.
+    """
     if isinstance(error, BaseExceptionGroup):
         return all(map(_unrelated_to_message, error.exceptions))
     return not isinstance(error, Exception) or isinstance(error, ReceiverFault)

@@ -26,12 +26,14 @@ async def fetch(
     directory: Path,
     acceptance: Acceptance,
 ) -> list[UnsealedBatch]:
-    """The oldest messages of `queue`, in whole batches, opened. Large payloads go to `directory`.
+    """Fetch and open the oldest messages of `queue`, in whole batches. Large payloads are written
+    to `directory`.
 
-    Raises a `ReceiverFault` when this machine can't open them now; they return to the queue then.
+    Raises a `ReceiverFault` if this machine can't open the messages now, and requeues them.
     """
     connection = await context.connection.wait_connected(context.timeouts.request)
-    connection.clock.check(now_ms())  # first: a wrong clock must not date the key record
+    # Check the clock before registering, so that the key record doesn't get a wrong date.
+    connection.clock.check(now_ms())
     await context.be_registered()
     connection = await context.connection.wait_connected(context.timeouts.request)
     await context.register(connection)
@@ -51,7 +53,7 @@ async def fetch(
             arrivals += waiting.ready(lambda _: False)
             if waiting.waiting:
                 await waiting.fetch()
-    except BaseException:  # cancelled, too, while a token or the broker was asked
+    except BaseException:  # includes a cancellation while waiting for a token or the broker
         for delivery in list(consumer.held.values()):
             delivery.requeue_later(delivery.live, delay=None, tried=False)
         raise
@@ -59,15 +61,17 @@ async def fetch(
 
 
 def messages_of(arrivals: Sequence[UnsealedBatch], answer: Answer) -> list[Message]:
-    """All messages of `arrivals`. Each ack is sent at once, since no later call would flush it.
-    `answer` sends their replies."""
+    """Return all messages of `arrivals`, whose replies `answer` sends.
+
+    Each ack is sent at once, since no later call would flush it.
+    """
     buffer = unbatched_buffer("", answer)
     buffer.admit(arrivals)
     return list(iter(buffer.next_message, None))
 
 
 def unbatched_buffer(queue: str, answer: Answer) -> ReceiveBuffer:
-    """A buffer without an Inbox that sends each ack at once."""
+    """Return a buffer without an Inbox that sends each ack at once."""
 
     def flush() -> None:
         buffer.flush_acks()

@@ -1,18 +1,19 @@
 """Reports messages that the broker has confirmed to their sender, and that have not arrived.
 
-`seen_numbers` knows what is missing. Most of that is on its way: requeued, or with another
-worker. So a missing number becomes a gap in three steps, in this order:
+`seen_numbers` knows which message numbers are missing. Most of those messages are still on their
+way: requeued, or with another worker. So a missing number is reported as a gap only after three
+steps, in this order:
 
-1. It is missing.
+1. The number is missing.
 2. The broker says that the queue is empty. Receivers store a number before they settle its
    message, so an honest broker has nothing left that could fill the gap.
-3. It is still missing.
+3. The number is still missing.
 
-A hostile broker need never call the queue empty, so a timeout stands in for step 2.
+A hostile broker might never report the queue as empty, so a timeout can replace step 2.
 
-By default a receiver believes two excuses of the broker: that others have taken messages from the
-queue, and that the queue lets messages expire. With `whole_stream=True` it believes none, and
-its timeout also runs while the broker doesn't answer.
+By default a receiver reports no gap if the broker says that other consumers have taken messages
+from the queue, or that the queue lets messages expire. With `whole_stream=True` it accepts neither
+explanation, and its timeout also runs while the broker doesn't answer.
 """
 
 from __future__ import annotations
@@ -42,8 +43,9 @@ GAP_TIMEOUT: Final = 3600.0  # limit
 may have the message among those that it has prefetched."""
 
 GAP_CHECK: Final = 1.0  # limit
-"""How often a receiver of numbered messages looks for missing ones. While some stay missing, it
-slows down to a fifth."""
+"""How often a receiver of numbered messages looks for missing ones. While some stay missing, the
+interval grows to five times this.
+"""
 
 GAP_INEXACT_COUNTS: Final = 15.0  # limit
 """How long a cluster's queue must look empty before a gap is reported: its counts are up to 5 s
@@ -52,16 +54,19 @@ old, and a crashed server's messages return 5 s later."""
 _SLOWEST: Final = 5 * GAP_CHECK
 _LOOK_AGAIN: Final = 60.0
 _CLOCK_NOISE_MS: Final = 1000
-"""A smaller difference between two times doesn't show that a clock is ahead."""
+"""A sender's clock counts as ahead only if it leads by more than this."""
 _LOGGED_RANGES: Final = 8
 _SNAPSHOTS: Final = 16
-"""How often in each timeout the missing numbers are noted. A report is at most one step late."""
+"""How many snapshots of the missing numbers are taken per timeout. A report is late by at most the
+time between two snapshots.
+"""
 
 T = TypeVar("T")
 
 Steps = Generator[Coroutine[Any, Any, Any], Any, T]
-"""Yields coroutines for the client's event loop, and is sent their results. All else runs in the
-application's thread, to which an Inbox in SQLite belongs."""
+"""A generator that yields coroutines to run in the client's event loop, and is sent their results.
+The generator itself runs in the application's thread, to which a SQLite Inbox belongs.
+"""
 
 _log = get_logger("client")
 
@@ -98,7 +103,7 @@ class GapOptions(NamedTuple):
         on_gap: Callable[[MessageGap], object] | None,
         timeout: Seconds,
     ) -> GapOptions:
-        """Raises `UsageError` for an argument that would silently hide gaps."""
+        """Check the arguments. Raises `UsageError` for one that would silently hide gaps."""
         if whole_stream is not None and not isinstance(whole_stream, bool):
             raise UsageError(f"whole_stream is True, False or None, not {whole_stream!r}")
         if on_gap is not None and not _is_plain_function(on_gap):
@@ -112,16 +117,20 @@ class GapOptions(NamedTuple):
 
 
 def _is_plain_function(given: object) -> bool:
-    """Whether a call runs its body."""
+    """Return whether calling `given` runs its body, unlike an async or generator function."""
     later = inspect.iscoroutinefunction(given) or inspect.isgeneratorfunction(given)
     return callable(given) and not later
 
 
 def _begins_stream(arrival: UnsealedBatch, first: int) -> bool:
-    """See `Sighting.in_order`. A later batch won't do: before the broker's restart, consumers may
-    have acked its successors, and it may be a redriven dead letter."""
+    """Return whether the batch begins its stream and is new; see `Sighting.in_order`.
+
+    Only the stream's first batch qualifies. With a later batch, consumers may have acked its
+    successors before the broker's restart, or the batch may be a redriven dead letter.
+    """
     origin = arrival.origin
-    # A broker that has restarted calls everything redelivered.
+    # After a restart the broker marks every batch as redelivered. So a complete batch without
+    # counted deliveries is taken as new too.
     whole = not origin.redeliveries and arrival.live == bitmap.full(origin.count)
     return first == 1 and (whole or not origin.redelivered)
 
@@ -136,11 +145,11 @@ class GapWatch:
         options: GapOptions,
         wake: Callable[[], None],
     ) -> None:
-        """`wake` is called, in any thread, when `next_due` has changed."""
+        """Create the watch. `wake` is called, from any thread, when `next_due` has changed."""
         self.missing = 0
-        """Messages that were reported."""
+        """How many messages were reported in gaps."""
         self.background: BackgroundCommits | None = None
-        """Writes to the Inbox, if this thread must not wait for that."""
+        """Writes to the Inbox in the background, if this thread must not wait for the write."""
         self._counts = counts
         self._queue = counts.queue
         self._inbox = inbox
@@ -149,41 +158,52 @@ class GapWatch:
         self._strict = options.whole_stream is True
         self._off = options.whole_stream is False or self._queue.startswith(ids.DEAD_PREFIX)
         if ids.group_owner(self._queue) and not (self._strict or isinstance(inbox, RemoteInbox)):
-            self._off = True  # other members take messages, also while this one is not running
+            # Other members of the group take messages too, even while this receiver isn't running.
+            self._off = True
         self._wake = wake
         self.reviewed = False
-        """Whether a check has read, and if needed begun, the stored state of the streams."""
+        """Whether a check has read the stored state of the streams, or created it if there was
+        none.
+        """
         self._began_ms = clock.now_ms() if self._strict and inbox is not None else 0
-        """The start to store, unless an earlier receiver has stored its own; 0: none."""
+        """The time to store as the start of watching, unless an earlier receiver has stored one. 0
+        means that no time is stored.
+        """
         self._stored_switches: int | None = None
         self._reader = 0
         self._streams = SeenStreams()
-        """Used without an Inbox."""
+        """The state of the streams, for a receiver without an Inbox."""
         self._unsaved: list[Sighting] = []
         self._due: float | None = None
         self._pause = GAP_CHECK
         self._snapshots: list[tuple[float, Missing]] = []
-        """What was missing at earlier values of `_waited`, oldest first."""
+        """Pairs of an earlier value of `_waited` and the numbers that were missing then, oldest
+        first.
+        """
         self._waited = 0.0
         self._empty_since: float | None = None
         self._checked_at = 0.0
         self._look_at = clock.source.monotonic() + _LOOK_AGAIN
         if inbox is not None and not self._off:
-            # An earlier receiver may have left missing numbers. One with the whole stream checks
-            # at once, which stores its start.
+            # Schedule a check, since an earlier receiver may have left missing numbers in the
+            # Inbox. With `whole_stream=True` the check runs at once, because it stores the start of
+            # watching.
             self._due = clock.source.monotonic() + (0 if self._strict else GAP_CHECK)
 
     # --- numbers ------------------------------------------------------------------------------
 
     def sighted(self, arrival: UnsealedBatch) -> UnsealedBatch:
-        """A batch that is not split yet, with its `Sighting` if its stream is watched."""
+        """Return a batch, not yet split into runs, with a `Sighting` added if its stream is
+        watched.
+        """
         given, origin = arrival.numbering, arrival.origin
         if given is None or origin.sender is None or not self._watches(origin):
             return arrival
         own = [(run.first, run.first + run.count) for run in given.runs if run.first]
         self._reader = self._reader or 1 + chance.ids.getrandbits(62)
         counts = self._counts
-        # The sender's clock may be ahead. The broker's may be false, but has only this much say.
+        # The sender's clock may be ahead, so we take the earliest of three times. But the broker's
+        # time may be a lie, so the result is at most `CLOCK_SKEW` before the sender's.
         sealed_ms = min(origin.created_ms, origin.published_ms - counts.skew_ms, clock.now_ms())
         sealed_ms = max(sealed_ms, origin.created_ms - limits.CLOCK_SKEW * 1000)
         first = min(own)[0] if own and not given.again else 0
@@ -205,8 +225,8 @@ class GapWatch:
         if given.again:
             skipped = (spans.of_bits(run.first, run.skip) for run in given.runs if run.first)
             settled = spans.of(span for some in skipped for span in some)
-            # Stored with the batch's other messages too: a worker that shares the Inbox may look
-            # for gaps as soon as these are acked.
+            # The skipped numbers are also stored with the batch's other messages, because a worker
+            # that shares the Inbox may look for gaps as soon as those messages are acked.
             sighting = msgspec.structs.replace(sighting, settled=settled)
             self._note([sighting])
         return arrival._replace(origin=msgspec.structs.replace(origin, sighting=sighting))
@@ -214,12 +234,13 @@ class GapWatch:
     def _stream_began_ms(self, origin: DeliveryInfo, stream: bytes, sealed_ms: int) -> int:
         """See `Sighting.began_ms`."""
         if origin.exchange:
-            return 0  # the binding may be younger
+            return 0  # the queue may have been bound after the stream began
         said_ms, counts = numbering.began_ms(stream), self._counts
         lead_ms = max(said_ms, origin.created_ms) - sealed_ms
         if lead_ms > _CLOCK_NOISE_MS and (counts.consumed_ms or not counts.untouched):
-            # The sender's true lead is larger by the time that the batch took to the broker. A
-            # stream that an earlier consumer has had must not look younger than this receiver.
+            # The sender's clock is ahead, and by more than we measure, since the batch took time to
+            # reach the broker. So assume the largest lead: a stream that an earlier consumer has
+            # read must not seem to have begun after this receiver.
             lead_ms = max(lead_ms, limits.CLOCK_SKEW * 1000)
         return said_ms - lead_ms
 
@@ -231,8 +252,11 @@ class GapWatch:
         return (origin.routing_key or origin.receiver) == self._queue
 
     def delivering(self, origin: DeliveryInfo, bits: Bitmap) -> None:
-        """The application gets these messages. On their last attempt that counts as arrival: if it
-        crashes or times out, the broker makes them dead letters."""
+        """Note that the application gets these messages.
+
+        On their last attempt they count as arrived at once, because the broker makes them dead
+        letters if the application crashes or times out.
+        """
         last = origin.max_tries is not None and origin.redeliveries + 1 >= origin.max_tries
         if last and not self._strict and origin.sighting is not None:
             self.returning(origin, bits, lambda: None)
@@ -251,7 +275,7 @@ class GapWatch:
             self.background.store(sightings, send)
             return
         if block and self._inbox is not None:
-            # Inside a transaction, or with a failing Inbox, the next check stores them.
+            # If a transaction is open or the Inbox fails, the next check stores the sightings.
             with suppress(InboxError, UsageError):
                 self._inbox.finish((), sightings)
         send()
@@ -265,13 +289,14 @@ class GapWatch:
     # --- checking -----------------------------------------------------------------------------
 
     def next_due(self) -> float | None:
-        """Seconds until `check` should be called; None: there is nothing to check."""
+        """Return the seconds until `check` is due, or None if there is nothing to check."""
         return None if self._due is None else max(0.0, self._due - clock.source.monotonic())
 
     @property
     def needs_last_check(self) -> bool:
         """Whether a receiver that closes should call `check`."""
-        # A delivery that starts no check would pass for another consumer's at the next start.
+        # A delivery changes the queue's switch count even if it schedules no check. Unless we store
+        # the new count, the next receiver would attribute that delivery to another consumer.
         return self._due is not None or self._stored_switches not in (None, self._counts.switches)
 
     def check(self, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
@@ -302,7 +327,8 @@ class GapWatch:
             again = yield from self._find(lost)
 
         try:
-            # A failing Inbox stops the receiver elsewhere, and an open transaction ends soon.
+            # Both errors can be ignored: a failing Inbox stops the receiver elsewhere, and an open
+            # transaction (`UsageError`) ends soon.
             with suppress(InboxError, UsageError):
                 yield steps()
         finally:
@@ -313,7 +339,8 @@ class GapWatch:
 
     def _find(self, lost: Missing) -> Steps[bool]:
         """Add the gaps to `lost`, and return whether other numbers are missing."""
-        # Only a consumer learns who else has used the queue.
+        # Only a consumer learns who else has used the queue. Until ours has started, we just store
+        # the sightings and check again later.
         if not (self._counts.since_ms or self._strict):
             yield from self._review(SeenStreams.missing)
             return True
@@ -323,7 +350,8 @@ class GapWatch:
         if not missing:
             self._pause = GAP_CHECK
             if self._reader and not self._strict and clock.source.monotonic() >= self._look_at:
-                # Otherwise a consumer of last week would excuse the next gap.
+                # Look for other consumers even while nothing is missing. Otherwise one that was
+                # active long ago would be noticed only at the next gap, and would excuse that gap.
                 self._look_at = clock.source.monotonic() + _LOOK_AGAIN
                 if self._counts.sees_others:
                     yield self._counts.look()
@@ -333,35 +361,43 @@ class GapWatch:
             return False
         look: QueueLook | None = yield self._counts.look()
         if look is None and self._strict:
-            look = QueueLook()  # otherwise a broker hides a gap by disconnecting when it is asked
+            # Let the timeout run without an answer, or a broker could hide a gap by disconnecting
+            # whenever it is asked.
+            look = QueueLook()
         if look is not None and (suspects := self._overdue(look, missing)):
             yield from self._review(lambda streams: self._close(streams, suspects, look, lost))
             self._counts.contested = False
         return True
 
     def _missing(self, streams: SeenStreams) -> Missing:
-        # Not only with the first message: after a restore of a backup from before that, the lost
-        # messages would pass for an earlier consumer's.
+        # Store the start of watching now, not only with the first message. Otherwise, after a
+        # restore of a backup from before that message, the lost messages would be attributed to an
+        # earlier consumer.
         streams.since_ms = streams.since_ms or self._began_ms
         if streams.contested and not self.reviewed:
-            # Those whom an earlier receiver has noticed will have gone on while it was away.
+            # An earlier receiver noticed other consumers. They have probably gone on taking
+            # messages since that receiver stopped.
             self._restarts(streams)
         if not self._strict and not isinstance(self._inbox, RemoteInbox | None):
             self._compare_switches(streams)
         return streams.missing()
 
     def _compare_switches(self, streams: SeenStreams) -> None:
-        """Notice deliveries between the Inbox's last receiver and this one."""
+        """Detect whether another consumer had deliveries between the Inbox's last receiver and this
+        one.
+        """
         counts = self._counts
         if streams.shared(self._reader, counts.since_ms):
-            streams.switches = None  # these workers cause switches themselves
+            streams.switches = None  # workers that share the Inbox cause switches themselves
             return
         left = streams.switches
         if not self.reviewed and left is not None and counts.switches_before > left:
-            # They may also have gone to a receiver of this Inbox that was killed at once.
+            # The switch count has grown. That is not certain proof of another consumer: the
+            # deliveries may have gone to a receiver of this Inbox that was killed at once.
             streams.restart(clock.now_ms(), certain=False)
         streams.switches = counts.switches
-        if streams.since_ms:  # otherwise no numbered message has come, and nothing is stored
+        # Until a numbered message has arrived, the Inbox stores nothing about the queue.
+        if streams.since_ms:
             self._stored_switches = streams.switches
 
     def _forget_arrived(self, missing: Missing) -> None:
@@ -373,7 +409,7 @@ class GapWatch:
             self._checked_at = clock.source.monotonic()
 
     def _overdue(self, look: QueueLook, missing: Missing) -> Missing:
-        """The missing numbers that can't be expected any more."""
+        """Return the missing numbers that can't be expected any more."""
         now = clock.source.monotonic()
         # By default, time without a connection doesn't count, nor does time in which the
         # application blocks.
@@ -407,7 +443,9 @@ class GapWatch:
             _log.info("missing messages may have expired", queue=self._queue, messages=count)
 
     def _restarts(self, streams: SeenStreams) -> bool:
-        """Others have had deliveries. Start again, unless they share the Inbox."""
+        """Restart watching because other consumers have had deliveries, and return True. Return
+        False instead if they share the Inbox, or with `whole_stream=True`.
+        """
         shared = isinstance(self._inbox, RemoteInbox)
         if self._strict or shared or streams.shared(self._reader, self._counts.since_ms):
             return False
@@ -439,7 +477,7 @@ class GapWatch:
             )
             for (sender, stream), numbers in lost.items()
         ]
-        # All are logged before a callback can raise.
+        # Log all gaps first, because `on_gap` may raise.
         for gap in gaps:
             self.missing += gap.count
             _log.warning(

@@ -1,4 +1,6 @@
-"""What an Inbox decides in any database: what is a duplicate, and what a transaction completes."""
+"""The Inbox logic that all databases share: what is a duplicate, and which messages a transaction
+completes.
+"""
 
 from __future__ import annotations
 
@@ -35,8 +37,8 @@ STORE_PRUNE: Final = 3600.0  # limit
 """How often an Inbox deletes ids that are older than any message can be."""
 
 SHORT_DIGEST: Final = 8
-"""Bytes stored of a done batch's digest, which only distinguishes a sender's mistake from a
-duplicate.
+"""How many bytes of a done batch's digest are stored. A few are enough, because they only tell a
+duplicate from a sender's mistaken reuse of an id.
 """
 
 _TOO_OLD_REMEDY: Final = (
@@ -45,7 +47,9 @@ _TOO_OLD_REMEDY: Final = (
 )
 
 _NAMED_IN_REMEDY: Final = 40
-"""The log cuts a longer text. The sender sends the batch's other messages again."""
+"""The most message ids in the logged command, since the log truncates a longer text. The sender
+resends the batch's other messages.
+"""
 
 T = TypeVar("T")
 
@@ -56,14 +60,14 @@ _log = get_logger("client")
 
 
 class InboxBase(ABC):
-    """The side of an Inbox that its receivers use."""
+    """The interface through which receivers use an Inbox."""
 
     store_payloads: bool
     duplicates: int
     _trusts_entries = False
 
     def __init_subclass__(cls) -> None:
-        # A method is described once, where it is declared.
+        # Overriding methods inherit the docstring, so each method is described only once.
         for name, method in vars(cls).items():
             if inspect.isfunction(method) and method.__doc__ is None and not name.startswith("_"):
                 method.__doc__ = getattr(super(cls, cls), name).__doc__
@@ -85,10 +89,10 @@ class InboxBase(ABC):
 
     @abstractmethod
     def has_done(self, message: Message) -> bool:
-        """Internal: look up whether a message's effect is durable, after a commit without a clear
-        answer.
+        """Internal: look up whether a message's effect is durable, after a commit whose outcome is
+        unknown.
 
-        Returns whether it may be acked. Raises `InboxError`.
+        Returns whether the message may be acked. Raises `InboxError`.
         """
 
     @abstractmethod
@@ -130,7 +134,8 @@ class InboxBase(ABC):
         return None
 
     def trust_entries(self) -> None:
-        """Internal: let `admit` pass a single first delivery without asking the database.
+        """Internal: let `admit` pass the first delivery of a single message without asking the
+        database.
 
         The caller promises to begin a `transaction` for each message before it settles the message.
         That transaction finds every duplicate that `admit` would have found.
@@ -138,16 +143,23 @@ class InboxBase(ABC):
         self._trusts_entries = True
 
     def _needs_lookup(self, origin: DeliveryInfo) -> bool:
-        """Whether `admit` must ask the database. For a larger batch, that is the cheaper way."""
+        """Return whether `admit` must ask the database. For a batch of several messages, one lookup
+        is cheaper than finding each duplicate in its own transaction.
+        """
         return not (self._trusts_entries and origin.count == 1 and is_first_delivery(origin))
 
     def _filter(
         self, arrival: UnsealedBatch, known: Known, teller: AckFlusher, busy: Bitmap = 0
     ) -> list[Batch]:
-        """The new messages of a batch, if any. `busy`: those that were unacked in another delivery
-        when the Inbox was asked, and may have been done since."""
+        """Settle a batch's duplicates, and return a list with a `Batch` of its new messages, if
+        any.
+
+        `busy` has the messages that were unacked in another delivery when the Inbox was asked. They
+        may have been done since.
+        """
         origin, delivery = arrival.origin, arrival.delivery
-        # The tables know a batch only once a message of it is done.
+        # The Inbox's tables know a batch only once one of its messages is done. So we also look for
+        # a reused id among the batches in flight.
         if not isinstance(known, BatchError) and teller.holds_another(origin):
             known = reused_id(origin)
         if isinstance(known, BatchError):
@@ -155,11 +167,11 @@ class InboxBase(ABC):
             return []
         if done := arrival.live & known:
             self.duplicates += done.bit_count()
-            teller.duplicate(origin, done)  # first, so that the ack can wait for the receipt
+            teller.duplicate(origin, done)  # the receipt goes first, so the ack can wait for it
             delivery.ack(done)
         fresh = arrival.live & ~known
-        # Delivered twice at the same time, by a broker that redelivered too early or is hostile,
-        # or because an Outbox has sent it again.
+        # A message can be in flight twice: the broker has redelivered it too early or is hostile,
+        # or an Outbox has resent it.
         if twin := fresh & (teller.unacked(origin) | busy):
             teller.settle_twins(origin, twin, delivery)
         if not (fresh := fresh & ~twin):
@@ -168,11 +180,14 @@ class InboxBase(ABC):
 
 
 class TransactionWork:
-    """The messages and batches of one `transaction`. Its `with` block goes around that of the
-    database, and settles them by the outcome."""
+    """The messages and batches of one Inbox `transaction`.
+
+    Enter this context manager outside the database's transaction. On exit it updates the messages'
+    ack state, according to whether the transaction has committed.
+    """
 
     def __init__(self, inbox: InboxBase, work: Sequence[Message | Batch]) -> None:
-        """Raises `UsageError` for work that came through another Inbox."""
+        """Raise `UsageError` if a message or batch was received with another Inbox."""
         for each in work:
             if not isinstance(each, (Message, Batch)):
                 raise UsageError(f"a transaction's `work` is messages and batches, not {each!r}")
@@ -184,12 +199,14 @@ class TransactionWork:
         self.fresh: list[tuple[DeliveryInfo, Bitmap]] = []
         """The messages that the transaction completes."""
         self._repeated: list[tuple[Message | Batch, Bitmap]] = []
-        """What was done before, if that keeps the block from running."""
+        """The messages that were done before, if they are why the application's block doesn't
+        run.
+        """
         self._begun: list[Bitmap] = []
         self.has_committed = False
 
     def leave_out(self, done: Sequence[Bitmap]) -> None:
-        """Narrow each batch to what is not `done`, which has an item for each of `asked`.
+        """Remove the done messages from each batch. `done` has one bitmap for each item of `asked`.
 
         Raises `AlreadyDone` or `PartlyDone` if the block must not run.
         """
@@ -204,7 +221,8 @@ class TransactionWork:
                 f"{', '.join(map(str, self.items))}: another receiver that shares this Inbox has "
                 "completed it"
             )
-        # A batch leaves out what is done. The block can't tell that of a single message.
+        # A `Batch` can drop its done messages, but the application's block would still process a
+        # done `Message`.
         if any(bits and isinstance(each, Message) for each, bits in known) or self._has_twins():
             self._repeated = known
             raise PartlyDone(
@@ -222,7 +240,7 @@ class TransactionWork:
                 each.narrow(fresh)
 
     def keep_first(self, count: int) -> None:
-        """Complete only this many messages. The others stay unsettled."""
+        """Complete only the first `count` messages. The others stay unsettled."""
         for each, bits in zip(self.items[count:], self._begun[count:], strict=True):
             each.settling.end_transaction(bits)
         self.items = self.items[:count]
@@ -230,14 +248,19 @@ class TransactionWork:
 
     @contextmanager
     def confirming(self) -> Iterator[list[tuple[DeliveryInfo, Bitmap]]]:
-        """Yield the done messages that have kept the transaction from running. They are acked only
-        if this block, which is to make their entries durable, ends without an error."""
+        """Yield the already done messages that have kept the transaction from running.
+
+        The block must make their Inbox entries durable. They are acked only if it ends without an
+        error.
+        """
         repeated, self._repeated = self._repeated, []
         yield [(each.settling.origin, bits) for each, bits in repeated if bits]
         self._repeated = repeated
 
     def _has_twins(self) -> bool:
-        """Whether a `Message` is also here from another delivery, as after a lost connection."""
+        """Return whether the work has a `Message` from two deliveries, as after a lost
+        connection.
+        """
         deliveries: defaultdict[BatchKey, dict[BatchAcks, Bitmap]] = defaultdict(dict)
         for each in self.items:
             held = deliveries[key_of(each.settling.origin)]
@@ -251,7 +274,9 @@ class TransactionWork:
         )
 
     def before_commit(self) -> None:
-        """The last step inside the transaction. An error here rolls it back."""
+        """Raise `WaitTimeout` if a handler has timed out. This is the last step inside the
+        transaction, so the error rolls it back.
+        """
         for each in self.items:
             if each.settling.timed_out & each.bits:
                 raise WaitTimeout(
@@ -260,14 +285,18 @@ class TransactionWork:
                 )
 
     def committed(self) -> None:
-        """The commit has happened, even if a hook of the application raises afterwards."""
+        """Note that the commit has happened, even if a hook of the application raises
+        afterwards.
+        """
         self.has_committed = True
 
     def __enter__(self) -> None:
         self._begun = [each.settling.begin_transaction(each.bits) for each in self.items]
 
     def __exit__(self, kind: object, *_: object) -> None:
-        """Ack what was left out. The rest is acked by the application, and needs no commit then."""
+        """Ack the messages that were left out as done. The application acks the others, and those
+        acks need no further commit.
+        """
         committed = self.has_committed = kind is None or self.has_committed
         if committed:
             for each, (_origin, fresh) in zip(self.items, self.fresh, strict=True):
@@ -285,10 +314,12 @@ class TransactionWork:
 
 
 def queue_of(origin: DeliveryInfo) -> str:
-    """The queue for which its messages are done, and which their receipt names.
+    """Return the queue under which the Inbox records the batch's messages, and which their receipt
+    names.
 
-    A direct route is signed, so its queue holds through any retry queue, whatever the broker says
-    of a dead letter. An exchange's message is done once for each queue that delivers it.
+    For a direct route this is the signed queue, even if the message came through a retry queue, and
+    whatever the broker says about a dead letter. A message from an exchange is done once for each
+    queue that delivers it.
     """
     signed = "" if origin.exchange else origin.routing_key or origin.receiver
     return signed.removeprefix(ids.DEAD_PREFIX) or _delivering_queue(origin)
@@ -299,7 +330,8 @@ def _delivering_queue(origin: DeliveryInfo) -> str:
 
 
 def retry_queue_of(origin: DeliveryInfo) -> str | None:
-    """The queue that has delivered a direct message, if it was sent to another.
+    """Return the queue that has delivered a direct message, or None if the message was sent to that
+    queue.
 
     Releases up to 2.0.0b2 know the message by this queue. They may share the Inbox, so the message
     gets a second entry under it.
@@ -311,18 +343,22 @@ def retry_queue_of(origin: DeliveryInfo) -> str | None:
 
 
 def is_first_delivery(origin: DeliveryInfo) -> bool:
-    """Whether nothing says that a receiver may have had it before. This proves nothing."""
+    """Return whether the batch shows no sign of an earlier delivery. This is a hint, not a
+    proof.
+    """
     sent_again = origin.carrier is not None and origin.carrier.again
     return not (origin.redelivered or sent_again or retry_queue_of(origin))
 
 
 def has_named_queue(origin: DeliveryInfo) -> bool:
-    """Whether it was sent to one queue by name, so that no other queue is meant to have its ids."""
+    """Return whether the batch was sent to one queue by name, so that no other queue is meant to
+    get messages with its ids.
+    """
     return bool(origin.routing_key) and not origin.exchange
 
 
 def done_elsewhere(origin: DeliveryInfo, entries: Mapping[str, Bitmap]) -> Bitmap:
-    """The messages that a release up to 2.0.0b2 has done in a retry queue.
+    """Return the messages that a release up to 2.0.0b2 has recorded as done under a retry queue.
 
     `entries` has the batch's done messages by queue.
     """
@@ -331,18 +367,18 @@ def done_elsewhere(origin: DeliveryInfo, entries: Mapping[str, Bitmap]) -> Bitma
         if queue not in (own, retry):
             others |= bits
     retried = entries.get(retry, 0) if retry else 0
-    # Copies for several inboxes have the same ids. Where another inbox has an entry, that of the
-    # retry queue may be its second one.
+    # Copies for several inbox queues have the same ids. If another inbox queue has an entry, the
+    # retry queue's entry may be the second entry of that copy, and so doesn't count for this one.
     return retried | others if has_named_queue(origin) else retried & ~others
 
 
 def key_of(origin: DeliveryInfo) -> BatchKey:
-    """What an Inbox knows a batch by."""
+    """Return the key under which an Inbox records a batch."""
     return queue_of(origin), origin.sender, origin.batch_id
 
 
 def made_ms(batch_id: bytes) -> int:
-    """When the sender made the batch's id: a UUIDv7 begins with the time."""
+    """Return when the sender made the batch's id. A UUIDv7 begins with that time."""
     return int.from_bytes(batch_id[:6], "big")
 
 
@@ -357,7 +393,7 @@ def check_remember(remember: float | None) -> float | None:
 
 
 def reused_id(origin: DeliveryInfo) -> DuplicateConflict:
-    """The error for a batch whose id is known with another digest."""
+    """Return the error for a batch whose id is already known with another digest."""
     return DuplicateConflict(
         f"{origin.sender or 'somebody'} has used the id {ids.message_id(origin.batch_id, 0)} for "
         "another batch before"
@@ -365,7 +401,9 @@ def reused_id(origin: DeliveryInfo) -> DuplicateConflict:
 
 
 def too_old(origin: DeliveryInfo, before_ms: int, place: str) -> BatchTooOld | None:
-    """The error for an unknown batch, if the Inbox at `place` may have forgotten it."""
+    """Return the error for an unknown batch that is so old that the Inbox at `place` may have
+    forgotten it, or None.
+    """
     if origin.sender is None or (made := made_ms(origin.batch_id)) >= before_ms:
         return None
     advice = ""
@@ -385,12 +423,14 @@ def refuse(arrival: UnsealedBatch, error: BatchError) -> None:
 
 
 def refusal(origin: DeliveryInfo, bits: Bitmap, error: BatchError) -> Settlement:
-    """Log that messages are refused. They get no receipt: their ids may be those of done ones."""
+    """Log that messages are refused, and return their settlement. They get no receipt, because
+    their ids may be those of done messages.
+    """
     advice: dict[str, Any] = {}
     if isinstance(error, BatchTooOld) and origin.receipts:
         indices = islice(bitmap.indices(bits), _NAMED_IN_REMEDY)
         named = [ids.message_id(origin.batch_id, index) for index in indices]
-        # Without `--to`, the other receivers would lose their copies too.
+        # The command needs `--to`, or it would cancel the other receivers' copies too.
         remedy = _TOO_OLD_REMEDY.format(shlex.join(["--to", origin.receiver, *named]))
         advice = {"sender": origin.sender, "message": named[0], "remedy": remedy}
     _log.warning(

@@ -1,7 +1,7 @@
 """What an application receives: messages, and the batches they came in.
 
-Objects are made on demand. A `Batch` is the opened plaintext and an index of it; a `Message` is a
-batch and a number; a payload is copied out when it is read.
+Objects are made on demand. A `Batch` is the decrypted plaintext with an index. A `Message` is a
+position in a batch, and its payload is copied only when it is read.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Message:
     effect an Inbox has committed is acked, whichever is called.
 
     Attributes:
-        index: Its position in its batch.
+        index: The message's position in its batch.
         origin: Internal: the metadata of its batch's delivery.
     """
 
@@ -42,7 +42,7 @@ class Message:
         self, index: int, messages: Messages, origin: DeliveryInfo, settling: BatchAcks
     ) -> None:
         self.index = index
-        """Its position in its batch."""
+        """The message's position in its batch."""
         self.origin = origin
         self._messages = messages
         self._settling = settling
@@ -109,19 +109,21 @@ class Message:
 
     @property
     def sender(self) -> str | None:
-        """The client id of the signer; None for an unsigned message of CipherMQ 1.x."""
+        """The client id of the signer, or None for an unsigned message of CipherMQ 1.x."""
         return self.origin.sender
 
     @property
     def stream(self) -> str | None:
-        """The id of the sender's stream in which it has its `number`; None if it has none."""
+        """The id of the sender's stream that `number` refers to, or None if the message has no
+        number.
+        """
         return self.origin.stream.hex() if self.origin.first else None
 
     @property
     def number(self) -> int | None:
-        """Its number in its `stream`, from 1; None if its sender has not numbered it.
+        """The message's number in its `stream`, from 1, or None if its sender has not numbered it.
 
-        Numbers may be left out, and an Outbox may give one twice. Deduplicate by `id`.
+        Numbers may be skipped, and an Outbox may use one twice. Deduplicate by `id`.
         """
         return self.origin.first + self.index if self.origin.first else None
 
@@ -157,7 +159,9 @@ class Message:
 
     @property
     def dead(self) -> DeadInfo | None:
-        """Why it is a dead letter: `queue`, `reason`, `detail` and `at_ms`. None if it is none."""
+        """Why the message is a dead letter (`queue`, `reason`, `detail`, `at_ms`), or None if it
+        isn't.
+        """
         return self.origin.dead
 
     # --- answering --------------------------------------------------------------------------
@@ -291,20 +295,20 @@ class Message:
 
 
 def identity_of(message: Message) -> Hashable:
-    """What all deliveries of a message have in common."""
+    """Return what all deliveries of a message have in common."""
     origin = message.origin
-    # Senders choose ids. With the id alone, one message could be acked for another.
+    # Senders choose ids, so the id alone is not enough: one message could be acked for another.
     return origin.sender, origin.batch_id, origin.digest, message.index
 
 
 def redelivery_of(message: Message) -> Message:
-    """The message for its next attempt in this receiver, unsettled."""
+    """Return an unsettled copy of the message, for its next attempt in this receiver."""
     settling = message.settling.redelivery(message.bits)
     return Message(message.index, message._messages, settling.origin, settling)  # noqa: SLF001
 
 
 def batch_of(message: Message, bits: Bitmap) -> Batch:
-    """These messages of the batch that `message` came in."""
+    """Return a `Batch` of the messages `bits`, out of the batch that `message` came in."""
     batch = Batch(message._messages, message.origin, message.settling)  # noqa: SLF001
     batch.narrow(bits)
     return batch
@@ -334,7 +338,7 @@ class Batch(Sequence[Message]):
         self.narrow(settling.open)
 
     def narrow(self, bits: Bitmap) -> None:
-        """Internal: leave out messages that an Inbox has found to be done."""
+        """Internal: keep only the messages in `bits`, for example those that are not done yet."""
         self.bits: Bitmap = bits
         whole = bits == bitmap.full(self.origin.count)
         self._indices: Sequence[int] = (
@@ -355,7 +359,7 @@ class Batch(Sequence[Message]):
 
     @property
     def sender(self) -> str | None:
-        """The client id of the signer; None for an unsigned message of CipherMQ 1.x."""
+        """The client id of the signer, or None for an unsigned message of CipherMQ 1.x."""
         return self.origin.sender
 
     @property
@@ -442,6 +446,8 @@ class Batch(Sequence[Message]):
 
 
 def joined_payloads(batch: Batch) -> bytes | memoryview:
-    """Return a batch's payloads one after another. A whole batch takes no work for each message."""
+    """Return a batch's payloads concatenated. For a whole batch, this needs no loop over
+    messages.
+    """
     messages = batch._messages  # noqa: SLF001
     return messages.joined_payloads() if len(batch) == len(messages) else b"".join(batch.payloads)

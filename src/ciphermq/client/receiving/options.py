@@ -30,7 +30,7 @@ def receiver_options(
     max_payload: object,
     exclusive: object,
 ) -> ReceiverOptions:
-    """Raises `UsageError` for a wrong argument."""
+    """Check the arguments of `Client.receiver`. Raises `UsageError` for a wrong one."""
     if inbox is not None and not isinstance(inbox, InboxBase):
         raise arguments.wrong("inbox", "a `ciphermq.Inbox` or a `ciphermq.PostgresInbox`", inbox)
     most = None if limit is None else arguments.count("limit", limit, 1)

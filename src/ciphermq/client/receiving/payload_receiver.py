@@ -1,11 +1,11 @@
 """Fetches large payloads before the application sees their messages.
 
-Arrivals go through `ArrivalQueue` in order. A message that contains its own payload passes at once.
-A manifest's chunks are read from the broker, several at a time. Each is verified like any batch,
-and must have the message's sender, its payload's id and the next number.
+Opened batches pass through `ArrivalQueue` in order. A message that contains its own payload passes
+at once. For a manifest, the chunks are read from the broker, several at a time. Each chunk is
+verified like any batch, and must have the message's sender, the payload's id and the next number.
 
-When the connection ends, the message is redelivered, and fetching goes on where it was. A payload
-that is not what its manifest says makes the message a dead letter.
+When the connection ends, the message is redelivered, and fetching resumes where it stopped. If a
+payload doesn't match its manifest, the message becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _log = get_logger("client")
 
 
 class ArrivalQueue:
-    """One receiver's opened batches, until they can be delivered."""
+    """Holds one receiver's opened batches in order, while large payloads are fetched."""
 
     def __init__(
         self,
@@ -67,17 +67,20 @@ class ArrivalQueue:
         max_payload: int,
         directory: Path,
     ) -> None:
-        """`source`: what the batches come from; None for a fetch. Payloads larger than
-        `max_payload` go to files in `directory`."""
+        """Create the queue. `source` is the batches' subscription, or None for a fetch. Payloads
+        larger than `max_payload` go to files in `directory`.
+        """
         self._unsealer = unsealer
         self._source = source
         self._max_payload = max_payload
         self._directory = directory
         self._arrived: deque[UnsealedBatch] = deque()
         self._fetched: UnsealedBatch | None = None
-        """The first of `_arrived`, with its payload."""
+        """The first batch of `_arrived` with its payload, once that has been fetched."""
         self._kept: tuple[tuple[str | None, PayloadManifest], Assembly] | None = None
-        """The current payload, in case it comes again on another connection."""
+        """The partly fetched payload, kept in case its message is redelivered on another
+        connection.
+        """
         self.fetching = False
         """Whether a payload is being fetched."""
         assembly.prune_in_time(directory)
@@ -89,13 +92,15 @@ class ArrivalQueue:
 
     @property
     def waiting(self) -> bool:
-        """Whether the first batch can't be delivered before `fetch`."""
+        """Whether batches are queued. After `ready`, this means that the first one needs
+        `fetch`.
+        """
         return bool(self._arrived)
 
     def ready(self, knows: Callable[[UnsealedBatch], bool]) -> list[UnsealedBatch]:
         """Remove and return the first batches that can be delivered now.
 
-        `knows`: whether the Inbox needs no payload, because the message is done.
+        `knows` returns whether the Inbox knows a message as done, so that its payload isn't needed.
         """
         found = []
         while self._arrived:
@@ -116,7 +121,7 @@ class ArrivalQueue:
         return found
 
     def _forget(self, arrival: UnsealedBatch) -> None:
-        """A receiver that was killed after it had done the message may have left its payload."""
+        """Delete a done message's payload file, which a killed receiver may have left behind."""
         sender = arrival.origin.sender
         with suppress(BatchError):
             manifest = manifest_in(arrival.messages.properties(0))
@@ -124,7 +129,8 @@ class ArrivalQueue:
                 in_background(assembly.forget, self._directory, sender, manifest.id)
 
     async def fetch(self) -> None:
-        """Fetch the payload of the first batch. When cancelled, the next call goes on.
+        """Fetch the payload of the first batch. After a cancellation, the next call resumes the
+        fetch.
 
         Returns early when the receiver is stopped.
         """
@@ -140,8 +146,9 @@ class ArrivalQueue:
             _log.info("a payload will be continued", reason=str(error))
             self._arrived.popleft()
         except (AccessRefused, PreconditionFailed) as error:
-            # The broker has taken the message back, and has perhaps delivered it again already.
-            # Then it must come once more, to be fetched for the new delivery.
+            # The broker has taken the message back, and may have redelivered it here already. We
+            # requeue it so that it comes once more, and the payload is fetched for the new
+            # delivery.
             _log.info("a payload will be continued", reason=str(error))
             self._arrived.popleft()
             delivery.requeue_later(delivery.live, delay=None, tried=False)
@@ -157,7 +164,8 @@ class ArrivalQueue:
             self.fetching = False
 
     def _refuse(self, arrival: UnsealedBatch, error: BatchError | NotFound) -> None:
-        # Otherwise a sender could fill the disk with payloads that no application gets to see.
+        # Delete the partial file, or a sender could fill the disk with payloads that no application
+        # gets to see.
         if self._kept is not None and isinstance(parts := self._kept[1], FileAssembly):
             in_background(parts.remove)
             self._kept = None
@@ -173,7 +181,9 @@ class ArrivalQueue:
         arrival.delivery.nack(arrival.live, requeue=False, reason=code, detail="")
 
     def requeue(self, keeps: Callable[[UnsealedBatch], bool]) -> None:
-        """Requeue the batches that aren't kept, counting no attempt. No `fetch` may be running."""
+        """Requeue the batches for which `keeps` is false, without counting a delivery attempt.
+        Don't call this while `fetch` is running.
+        """
         if self._fetched is not None:
             self._arrived[0] = self._fetched
         kept = []
@@ -186,13 +196,15 @@ class ArrivalQueue:
         self._arrived += kept
 
     def close(self) -> None:
-        """The receiver stops: what was not delivered returns to the queue."""
+        """Discard the undelivered batches when the receiver stops. They return to the broker's
+        queue.
+        """
         self.drop()
         self._arrived.clear()
         self._fetched = None
 
     def drop(self) -> None:
-        """Close the current payload. A file stays, for the next time."""
+        """Close the current payload. Its file, if any, stays so that a later fetch can resume."""
         if self._kept is not None:
             self._kept[1].close()
             self._kept = None
@@ -226,7 +238,8 @@ class ArrivalQueue:
                 raise PayloadIncomplete(
                     f"the payload of {manifest.size} bytes has another hash than its sender says"
                 )
-            # The file of an earlier process no longer contains what that process wrote.
+            # The resumed file no longer contains what an earlier process wrote, so fetch from the
+            # start.
             await in_thread(parts.restart)
         self._kept = None
         messages = FetchedPayload(arrival.messages, manifest.size, content)
@@ -270,7 +283,8 @@ class ArrivalQueue:
                 try:
                     sealed = await reading[0]
                 except WaitTimeout:
-                    # The network is slow, and the answers wait for each other.
+                    # On a slow network the parallel reads delay each other, so we ask for fewer at
+                    # a time.
                     most = max(1, most // 2)
                     following = number
                     await _cancel(reading)
@@ -325,8 +339,9 @@ class ArrivalQueue:
 
 
 class FileDelivery:
-    """A delivery whose payload is in a file, which is removed when the message is settled (a
-    `messages.DeliveryHolder`)."""
+    """The `DeliveryHolder` of a message whose payload is in a file. The file is deleted when the
+    message is acked or rejected.
+    """
 
     __slots__ = ("_delivery", "_parts")
 
@@ -336,7 +351,7 @@ class FileDelivery:
 
     @property
     def lost(self) -> bool:
-        """See `messages.DeliveryHolder`."""
+        """See `acks.DeliveryHolder`."""
         return self._delivery.lost
 
     def ack(self, bits: Bitmap) -> None:
@@ -349,7 +364,7 @@ class FileDelivery:
             in_background(self._parts.remove)
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
-        """The file stays if the message may come again."""
+        """Nack the message, and delete the file unless the message is requeued."""
         self._delivery.nack(bits, requeue=requeue, reason=reason, detail=detail)
         if requeue:
             self._parts.close()
@@ -357,18 +372,18 @@ class FileDelivery:
             in_background(self._parts.remove)
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        """The file stays: the message comes again."""
+        """Requeue the message, and keep the file for its redelivery."""
         self._delivery.requeue_later(bits, delay=delay, tried=tried)
         self._parts.close()
 
     def release(self, bits: Bitmap) -> None:
-        """The file stays for the next receiver here."""
+        """Release the message, and keep the file for the next receiver on this machine."""
         self._delivery.release(bits)
         self._parts.close()
 
 
 def is_chunked(arrival: UnsealedBatch) -> bool:
-    """Whether the batch is a manifest, or a chunk of a payload."""
+    """Return whether the batch is a manifest, or a chunk of a payload."""
     messages = arrival.messages
     if len(messages) != 1 or arrival.origin.sender is None:
         return False

@@ -46,19 +46,23 @@ RECEIPT_LINGER: Final = 0.05  # limit
 signatures and a commit at the sender. Under steady traffic it waits five times as long."""
 
 MAX_OWED_RANGES: Final = 100_000  # limit
-"""Ranges of message ids that a client keeps for receipts which have failed for a temporary reason.
-A range is one `add`, or a part of one `add_many`. Above it the client drops the oldest."""
+"""How many ranges of message ids a client keeps for receipts that wait for a retry. A range is one
+`add`, or a part of one `add_many`. Above this limit the client drops the oldest.
+"""
 
 _LEAST_WEIGHT: Final = 32
-"""A receipt counts as at least so many ranges, because it may have a task of its own."""
+"""A receipt counts as at least this many ranges, because it may have a task of its own."""
 
 _TEMPORARY: Final = (*TEMPORARY, TransportError, InternalError, ReceiverFault, KeyServiceFailed)
 
 _MOST_LINGERS: Final = 5
 
 _LINGER_PER_KEY: Final = 0.002
-"""A receipt that a key waits for goes at once. But while many keys are busy, the next one waits so
-long for each further key of the last, or the receipts would cost more than the messages."""
+"""The pause after a receipt, in seconds for each message with a key in it beyond the first.
+
+A receipt for a message with a key is sent at once, because the key's next message waits for it.
+With many busy keys, such receipts would cost more than the messages without this pause.
+"""
 
 _WARNING_INTERVAL: Final = 60.0
 
@@ -70,7 +74,9 @@ class ReceiptAddress(NamedTuple):
 
     sender: str
     token: str
-    """Tells the sender's Outboxes apart. The sender can name no queue but one of its own."""
+    """Tells the sender's Outboxes apart. It is not a whole queue name, so a sender can direct
+    receipts only to its own queues.
+    """
     receiver: str
     queue: str
 
@@ -89,17 +95,19 @@ class _Unsent(NamedTuple):
 @dataclass(slots=True)
 class _Owed:
     answered: asyncio.Future[None]
-    """Done when the first attempt to send its receipts has ended."""
+    """Completed when the first attempt to send these receipts has ended."""
     sent_at: float = 0.0
     bits: dict[tuple[bytes, bool], Bitmap] = field(default_factory=dict)
     """The messages, by their base id and by whether they are done."""
     reached_ms: int = 0
     notes: int = 0
-    """How often messages were added."""
+    """How many times messages were added. `_linger` waits while this grows."""
     keys: int = 0
-    """How many of the messages hold up a key at their sender."""
+    """How many of the added groups of messages have a key, whose next message waits for this
+    receipt.
+    """
     awaited: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set with the first of those."""
+    """Set when the first message with a key is added, which ends the linger."""
 
     def receipts(self) -> list[_Unsent]:
         ranges = [
@@ -122,10 +130,12 @@ class ReceiptSender:
         self._lock = threading.Lock()
         self._owed: dict[ReceiptAddress, _Owed] = {}
         self._tasks: dict[ReceiptAddress, asyncio.Task[None]] = {}
-        """One for each address, so that a sender's full queue holds up no other sender."""
+        """A sending task for each address, so that one sender's full queue delays no other
+        sender.
+        """
         self._sending: dict[ReceiptAddress, _Owed] = {}
         self._retained = 0
-        """The weight of the receipts that wait for a retry."""
+        """The total `weight` of the receipts that wait for a retry."""
         self._closed = False
         self._quiet_until = 0.0
 
@@ -149,7 +159,9 @@ class ReceiptSender:
                 self._loop.call_soon_threadsafe(self._start, address)
 
     def ack_gate(self, arrival: UnsealedBatch) -> AckGate | None:
-        """What the acks of this batch wait for; None unless it has a message with a key."""
+        """Return a function that gives the receipt for which this batch's acks must wait, or None
+        if no message of the batch has a key.
+        """
         origin = arrival.origin
         runs = arrival.numbering.runs if arrival.numbering else ()
         if any(ids.is_keyed(run.batch_id or origin.batch_id) for run in runs):
@@ -157,7 +169,9 @@ class ReceiptSender:
         return None
 
     def _last_keyed(self, address: ReceiptAddress) -> asyncio.Future[None] | None:
-        """The answer to the last receipt that a key waits for."""
+        """Return a future for the newest pending receipt that covers a message with a key, or None
+        if the ack need not wait.
+        """
         sending = self._sending.get(address)
         if sending is not None:
             is_late = self._loop.time() - sending.sent_at > deliveries.RECEIPT_ACK_WAIT
@@ -193,9 +207,9 @@ class ReceiptSender:
 
     def _ended(self, address: ReceiptAddress) -> None:
         if self._tasks.pop(address).cancelled():
-            with self._lock:  # the next `note` must begin a new task
+            with self._lock:  # forget the address, so that the next `note` starts a new task
                 self._owed.pop(address, None)
-        elif address in self._owed:  # `note` was called after the task's last look
+        elif address in self._owed:  # `note` added messages just as the task was ending
             self._start(address)
 
     async def _send_all(self, address: ReceiptAddress) -> None:
@@ -221,8 +235,8 @@ class ReceiptSender:
     async def _retry(self, address: ReceiptAddress, unsent: deque[_Unsent]) -> None:
         """Send receipts after a temporary failure, oldest first.
 
-        They are not merged: after a `resend`, a sender tells by `reached_ms` whether a receipt is
-        from before the receiver's restore.
+        The receipts are not merged, because each needs its own `reached_ms`. After a `resend`, the
+        sender uses that time to tell whether a receipt is from before the receiver's restore.
         """
         backoff = Backoff()
         self._retained += sum(each.weight for each in unsent)
@@ -245,7 +259,7 @@ class ReceiptSender:
             self._retained -= sum(each.weight for each in unsent)
 
     async def _attempt(self, address: ReceiptAddress, receipt: _Unsent) -> bool:
-        """Send a receipt. Returns False if it stays owed."""
+        """Try to send a receipt. Return False if it must be retried."""
         try:
             await self._send(address, receipt.ranges, receipt.reached_ms)
         except CipherMQError as error:

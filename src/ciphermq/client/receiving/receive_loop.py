@@ -3,9 +3,9 @@
 A message passes three stages. The `Subscription` opens its batch, the `ArrivalQueue` fetches a
 large payload, and the `ReceiveBuffer` asks the Inbox and holds the message until it is settled.
 
-A driver looks into the buffer, and calls `next_step` when it finds nothing. That method never waits
-for the network. It returns such work as a coroutine, which the async receiver and Kombu's consumer
-await, and which the blocking receiver runs in the client's thread.
+A driver takes messages from the buffer, and calls `next_step` when the buffer is empty. That method
+never waits for the network. It returns such work as a coroutine, which the async receiver and
+Kombu's consumer await, and which the blocking receiver runs in the client's thread.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ Step = Coroutine[Any, Any, None]
 Batches = list[UnsealedBatch]
 
 RETRY_INTERVAL: Final = 0.01
-"""Seconds until the event loop tries the buffer's lock again. It must not wait for the lock, whose
-holder may be waiting for the event loop, or for a database."""
+"""Seconds until the event loop tries the buffer's lock again. The event loop must not block on that
+lock, whose holder may be waiting for the event loop or for a database.
+"""
 
 _CLOSE_LINGER: Final = 0.05
 """Seconds that a stopped receiver waits for `close`, which requeues everything with one request."""
@@ -52,26 +53,30 @@ class ReceiveLoop:
 
         Args:
             timeout: The receiver's timeout, from which the driver computes its deadlines.
-            check_gaps: Checks for gaps in the application's thread, or returns that as a step.
+            check_gaps: Checks for gaps in the application's thread, or returns a step that does so.
             screen: Returns the opened batches to keep, before any large payload is fetched.
-            wrap: Returns the batches as the application's thread may settle them.
+            wrap: Adapts the batches so that the application's thread may settle them.
         """
         self.source = source
         self.buffer = buffer
         self.idle = False
-        """The application waits for the next message, and there is none."""
+        """Whether the application is waiting for a message, and none is available."""
         self.suspended = False
-        """No message is to be taken. A driver's thread may set this, before `requeue_unstarted`."""
+        """Whether to take no messages for now. A driver's thread may set this before it calls
+        `requeue_unstarted`.
+        """
         self.full = False
-        """The scheduler has no capacity for more messages, so no delivery is to be opened."""
+        """Whether the scheduler has no capacity for more messages, so that no delivery is
+        opened.
+        """
         self.timeout_held = False
         """See `hold_timeout`."""
         self._known: Batches = []
-        """The last manifests that an Inbox on another machine knows as done."""
+        """The manifests among the last opened batches that a remote Inbox knows as done."""
         self.skips_payload: Callable[[UnsealedBatch], bool] = (
             buffer.knows if buffer.background is None else self._known.__contains__
         )
-        """Whether a large payload is not needed, so that its manifest is delivered as it is."""
+        """Returns whether a large payload is not needed, so that only its manifest is delivered."""
         self._arrivals = arrivals
         self._timeout = timeout
         self._check_gaps = check_gaps
@@ -79,10 +84,14 @@ class ReceiveLoop:
         self._wrap = wrap
         self._earliest_deadline = 0.0
         self._moving = False
-        """Whether a step has batches that are between two stages."""
+        """Whether a running step holds batches that have left one stage and not reached the
+        next.
+        """
         self._requeuing: asyncio.Task[None] | None = None
         self._owes_credit = False
-        """The feed is to resume when the kept requests have started."""
+        """Whether to resume the feed once the transient requests kept during a pause have
+        started.
+        """
 
     @property
     def takes_nothing(self) -> bool:
@@ -90,7 +99,8 @@ class ReceiveLoop:
         return self.suspended or self.source.stopping
 
     def next_step(self, deadline: float | None, longest_wait: float | None = None) -> Step | None:
-        """Decide how to fill the buffer. The driver performs the step, if any, and looks again.
+        """Decide how to fill the buffer. The driver runs the returned step, if any, and then checks
+        the buffer again.
 
         A step raises `WaitTimeout` at the `deadline`, and returns after `longest_wait` seconds.
         """
@@ -114,7 +124,9 @@ class ReceiveLoop:
             return self._check_gaps()
         if self.source.ready:
             return self._receive(False, None, None)
-        self.idle = True  # before the flush, so that another thread's ack is not left waiting
+        # Set this before the flush, so that an ack which another thread makes afterwards is sent at
+        # once.
+        self.idle = True
         buffer.flush_acks()
         due = buffer.next_due()
         return self._receive(True, longest_wait if due is None else due, deadline)
@@ -141,7 +153,8 @@ class ReceiveLoop:
                 if buffer.inbox is None:
                     await source.wait(due, left, self._timeout)
                 else:
-                    # Another worker or receiver may requeue a message that the Inbox stores.
+                    # Wake up if another worker or receiver requeues a message that the Inbox
+                    # stores.
                     with buffer.inbox.waiting(source.queue, source.wake):
                         await source.wait(due, left, self._timeout)
                 if source.stopping:
@@ -172,10 +185,10 @@ class ReceiveLoop:
     # --- suspending and ending, in the client's event loop --------------------------------------
 
     def requeue_unstarted(self) -> asyncio.Task[None]:
-        """End deliveries until `resume`, and requeue all messages that the application hasn't got.
+        """Stop deliveries until `resume`, and requeue all messages that the application hasn't got.
 
-        Transient requests stay unless the receiver stops, since the broker would drop them.
-        Returns the task that does this, which is the same until `resume`.
+        Transient requests are kept unless the receiver stops, since the broker would drop them.
+        Returns the task that does the work. Further calls return the same task until `resume`.
         """
         if self._requeuing is None:
             self._requeuing = self.source.loop.create_task(
@@ -188,7 +201,7 @@ class ReceiveLoop:
         feed, lock = self.source.feed, self.buffer.lock
         if self.source.stopping:
             await asyncio.sleep(_CLOSE_LINGER)
-        # The broker first: it would deliver the requeued messages here again.
+        # Suspend the consumer first, or the broker would deliver the requeued messages here again.
         if not feed.counts_every_nack:
             feed.suspend(final=self.source.stopping)
         while True:
@@ -198,7 +211,8 @@ class ReceiveLoop:
             await asyncio.sleep(RETRY_INTERVAL)
         try:
             if feed.counts_every_nack:
-                # Otherwise an outage would make dead letters of all prefetched messages.
+                # This broker counts every requeue as an attempt. So we keep the prefetched
+                # messages, or an outage would make dead letters of them all.
                 self.buffer.requeue_put_back()
                 return
             kept = set() if self.source.stopping else feed.transient_batches()
@@ -218,7 +232,8 @@ class ReceiveLoop:
         if not self.source.stopping:
             self._earliest_deadline = clock.source.monotonic() + (self._timeout or 0)
             self.suspended, self._requeuing = False, None
-            # Otherwise each pause would add a whole prefetch to the requests that are kept.
+            # If transient requests were kept, give no credit yet. Otherwise each pause would add a
+            # whole prefetch to the kept requests.
             self._owes_credit = bool(self.source.feed.transient_batches())
             if not self._owes_credit:
                 self.source.feed.resume()

@@ -111,21 +111,23 @@ class Receiver:
         self._asking = asyncio.Lock()
         self._timer: asyncio.TimerHandle | None = None
         self._flush_at = math.inf
-        """When `_timer` is due, until it has run."""
+        """When `_timer` is due, or infinity if no flush is pending."""
         self._closed = False
 
     # --- one by one -------------------------------------------------------------------------
 
     def __aiter__(self) -> Self:
-        # The application left a loop and starts it again: how it left is not known.
+        # The application may have left an earlier loop, and we can't know why. So nack that loop's
+        # message.
         self._buffer.nack_current()
         return self
 
     async def __anext__(self) -> Message:
-        """The next message. Acks the one before."""
+        """Ack the previous message, and return the next one."""
         self._buffer.finish()
         if clock.source.monotonic() > self._flush_at:
-            # The loop's body never waits, and a long batch would outlast the ack timeout.
+            # The flush timer is overdue, because the loop's body never awaits. Flush and yield
+            # here, or a long batch would outlast the ack timeout.
             self._flush_acks()
             await asyncio.sleep(YIELD_TIME)
             if self._closed:
@@ -227,10 +229,10 @@ class Receiver:
                 key are handled one after another, in the queue's order. A failing message is
                 retried in place, and holds up only its key. If this function raises, the message
                 becomes a dead letter. The receiver must be `exclusive`.
-            handler_timeout: How long a call may take. Its message is renewed until then. After
-                that the handler is cancelled, the message is nacked, and its Inbox transaction
-                doesn't commit. None: the queue's ack timeout applies, and a handler that outlasts
-                it is logged.
+            handler_timeout: How long a call may take. Until then, the receiver keeps renewing the
+                message. After that the handler is cancelled, the message is nacked, and its Inbox
+                transaction doesn't commit. With None, the queue's ack timeout applies, and a
+                handler that outlasts it is logged.
 
         Raises:
             WaitTimeout: Nothing arrived within the receiver's `timeout`.
@@ -273,8 +275,8 @@ class Receiver:
     def stop(self) -> None:
         """Deliver no more messages, and requeue those that the application has not got.
 
-        Loops end, `next` returns None, and `run` returns when its handlers have. Messages that were
-        delivered can still be settled.
+        Loops end, `next` returns None, and `run` returns when its handlers have finished. Messages
+        that were delivered can still be settled.
         """
         self._steps.stop()
 
@@ -307,7 +309,8 @@ class Receiver:
             if self._timer is not None:
                 self._timer.cancel()
             await self._steps.close()
-        # A task that still asks for a message may be checking.
+        # Skip the last check for gaps if another task still waits for a message, since that task
+        # may be running a check.
         checks = isinstance(error, Exception | None) and not self._asking.locked()
         if checks and self._gaps.needs_last_check:
             await self._gaps.check_async()
@@ -375,12 +378,16 @@ class Receiver:
         self._source.start()
 
     def _renew_in_time(self) -> None:
-        """Renew for a caller that may ack much later. A loop's acks renew by themselves."""
+        """Renew unacked messages if that is due, since the caller of `next` may ack much later. In
+        a loop, each ack renews them.
+        """
         self._affinity.check()
         self._source.renew_in_time()
 
     async def _next(self, look: Callable[[], T | None]) -> T | None:
-        """What `look` finds in the buffer, which is filled until it finds something."""
+        """Fill the buffer until `look` finds something in it, and return that. Return None if the
+        receiver has stopped or reached its limit.
+        """
         self._affinity.check()
         source, buffer = self._source, self._buffer
         if not (source.stopping or buffer.over) and (found := look()) is not None:
@@ -401,13 +408,16 @@ class Receiver:
     def _set_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        # The broker may need these acks before it gives the credit for the next message.
+        # An idle receiver flushes at once, because the broker may need these acks before it
+        # delivers the next message.
         delay = 0.0 if self._steps.idle else self._source.ack_interval
         self._flush_at = clock.source.monotonic() + delay
         self._timer = self._loop.call_later(delay, self._flush_acks)
 
     def _flush_acks(self) -> None:
-        """Flush the acks when the application doesn't ask for the next message."""
+        """Flush the acks outside of a request for a message. An error is raised at the next
+        request.
+        """
         self._flush_at = math.inf
         try:
             self._buffer.flush_acks()
@@ -416,7 +426,7 @@ class Receiver:
 
 
 class _Batches(AsyncIterator[Batch]):
-    """`Receiver.batches`."""
+    """The iterator that `Receiver.batches` returns."""
 
     def __init__(self, receiver: Receiver, buffer: ReceiveBuffer) -> None:
         self._receiver = receiver

@@ -1,4 +1,4 @@
-"""An Inbox on another machine, for which an asynchronous receiver must not block its event loop."""
+"""Lets an asynchronous receiver use an Inbox on another machine without blocking its event loop."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class RemoteInbox(InboxBase):
-    """An Inbox that any thread may use, and whose methods have asynchronous twins."""
+    """An Inbox that any thread may use, and whose methods have asynchronous variants."""
 
     @abstractmethod
     def is_outage(self, error: BaseException, message_id: str = "") -> bool:
@@ -75,7 +75,9 @@ class BackgroundCommits:
     def __init__(
         self, inbox: RemoteInbox, flusher: AckFlusher, on_error: Callable[[Exception], None]
     ) -> None:
-        """`on_error` gets the error of a commit. Its acks stay with the `flusher`."""
+        """Create the committer. `on_error` gets the error of a failed commit, whose acks then stay
+        in `flusher`.
+        """
         self.inbox = inbox
         self._flusher = flusher
         self._on_error = on_error

@@ -1,7 +1,7 @@
 """An opened batch, and its split into the runs of messages that an Outbox has put together.
 
-Each run then looks like a batch of its own, with the id that its messages got when they were
-stored. So an Inbox knows a message again, whichever batch carries it.
+Each run then looks like a batch of its own, with the id that its messages got when the Outbox
+stored them. So an Inbox recognises a message whichever batch carries it.
 """
 
 from __future__ import annotations
@@ -25,11 +25,13 @@ class UnsealedBatch(NamedTuple):
     live: Bitmap
     delivery: DeliveryHolder
     numbering: Numbering | None = None
-    """None also once the batch has been split."""
+    """The batch's numbers and runs, or None if it has none or is itself a run from a split."""
 
 
 def split(arrival: UnsealedBatch) -> list[UnsealedBatch]:
-    """The runs that have messages to deliver. Acks those that only hold a place."""
+    """Return the batch's runs that have messages to deliver, and ack the messages that are only
+    placeholders.
+    """
     numbering, whole = arrival.numbering, arrival.origin
     if numbering is None or not (numbering.runs[0].batch_id or numbering.again):
         return [arrival]
@@ -41,7 +43,8 @@ def split(arrival: UnsealedBatch) -> list[UnsealedBatch]:
                 whole,
                 batch_id=run.batch_id or whole.batch_id,
                 count=run.count,
-                # No hash of the messages: whoever reads the Inbox could test guesses against it.
+                # The digest is just the count. With a hash of the messages, whoever reads the Inbox
+                # could test guesses of their content.
                 digest=run.count.to_bytes(8, "big") if run.batch_id else whole.digest,
                 first=run.first,
                 carrier=Carrier(whole.batch_id, whole.count, whole.digest, start, numbering.again),

@@ -1,14 +1,17 @@
-"""Which numbers of a queue's streams were settled, and which are missing. No clock and no I/O.
+"""Tracks which numbers of a queue's streams were settled, and which are missing. This module uses
+no clock and no I/O.
 
-A receiver makes a `Sighting` when it settles numbered messages. An Inbox commits that together with
-their effect, in a row of its own, so workers never wait for each other. From time to time a
-receiver folds these rows into the queue's `SeenStreams`.
+A receiver makes a `Sighting` when it settles numbered messages. An Inbox commits the sighting
+together with the messages' effect, in a separate row, so workers never wait for each other. From
+time to time a receiver folds these rows into the queue's `SeenStreams`.
 
-A number is missing if the sender has vouched for it, and no receiver has settled it. That only
-counts from the stream's `start` on, since earlier numbers may have gone to earlier consumers. For
-a receiver that has the whole stream, the start is no later than the lowest number that it has seen.
+A number is missing if the sender has vouched that it was in the queue, and no receiver has settled
+it. Only numbers from the stream's `start` on count, since earlier ones may have gone to earlier
+consumers. With `whole_stream=True`, the start is no later than the lowest number that the receiver
+has seen.
 
-Fields are only added at the end: a released program that shares the Inbox ignores those.
+Add new fields only at the end of these structs. An older release that shares the Inbox then ignores
+them.
 """
 
 from __future__ import annotations
@@ -25,11 +28,14 @@ from ciphermq.protocol import spans
 from ciphermq.protocol.spans import Spans
 
 WATCHED_STREAMS: Final = 4096  # limit
-"""Streams of one queue that are watched for gaps, about 80 bytes each. Beyond them, the one that
-was quiet for longest is forgotten."""
+"""How many streams of one queue are watched for gaps, at about 80 bytes each. Above this limit, the
+stream that has been quiet for longest is forgotten.
+"""
 
 WATCHED_RANGES: Final = 512  # limit
-"""Separate ranges of missing numbers in one stream. Beyond them, the oldest and the newest stay."""
+"""How many separate ranges of missing numbers are kept for one stream. Above this limit, only the
+oldest and the newest are kept.
+"""
 
 _READERS: Final = 4
 
@@ -44,33 +50,37 @@ class Sighting(msgspec.Struct, frozen=True, array_like=True):
     sender: str
     stream: bytes
     vouched: Spans
-    """Numbers that were in the queue: the confirmed ones, and the batch's own."""
+    """Numbers that are known to have reached the queue: those that the broker confirmed to the
+    sender, and the batch's own.
+    """
     first: int
-    """The batch's lowest number; 0: watching can't start with this batch."""
+    """The batch's lowest number, or 0 if watching can't start with this batch."""
     sealed_ms: int
-    """The batch was sealed no earlier."""
+    """The earliest time at which the batch can have been sealed."""
     began_ms: int
-    """The stream began no earlier, and all of it was for this queue; 0: not known."""
+    """The earliest time at which the stream can have begun. 0 if that is unknown, or if not all of
+    the stream may have gone to this queue.
+    """
     in_order: bool
-    """The batch begins its stream, and nothing shows that an earlier consumer had it."""
+    """Whether the batch begins its stream, and nothing shows that an earlier consumer had it."""
     untouched: bool
-    """The queue had delivered nothing when the receiver started."""
+    """Whether the queue had delivered nothing when the receiver started."""
     reader: int
-    """A random number of the receiver."""
+    """A random id of the receiver that made this sighting."""
     reader_ms: int
     """When the receiver started."""
     at_ms: int
     settled: Spans = ()
     whole: bool = False
-    """The receiver has `whole_stream=True`."""
+    """Whether the receiver has `whole_stream=True`."""
 
 
 class _SeenStream(msgspec.Struct, array_like=True):
     start: int = 0
-    """The first number that is watched; 0: none is yet."""
+    """The first number that is watched, or 0 if watching has not started."""
     seen: Spans = ()
     unseen: Spans = ()
-    """Vouched for, and not seen."""
+    """Numbers that the sender has vouched for, and that no receiver has settled."""
     at_ms: int = 0
     skipped: Spans = ()
     """Numbers that count as seen only because they are before `start`."""
@@ -96,7 +106,8 @@ class _SeenStream(msgspec.Struct, array_like=True):
         seen = spans.of((*self.seen, *settled, (0, self.start)))
         unseen = spans.without(spans.union(self.unseen, vouched), seen)
         if len(seen) > WATCHED_RANGES or len(unseen) > WATCHED_RANGES:
-            # What is dropped counts as seen: a limit must not cause an alarm.
+            # Too many ranges, so drop the middle ones. They count as seen, because our own limit
+            # must not cause a false alarm.
             half = WATCHED_RANGES // 2
             dropped = unseen[half:-half]
             unseen = spans.without(unseen, dropped)
@@ -109,19 +120,23 @@ class SeenStreams(msgspec.Struct, array_like=True):
     """The streams of one queue, as one receiver or all receivers of one Inbox have seen them."""
 
     since_ms: int = 0
-    """What was sealed later can only have come to these receivers; 0: not known yet."""
+    """Messages sealed after this time can only have come to these receivers. 0 if not known yet."""
     backlog: bool = False
-    """Whether that also holds for what waited in the queue then."""
+    """Whether the messages that waited in the queue at `since_ms` also came only to these
+    receivers.
+    """
     contested: bool = False
-    """Whether others have taken messages from the queue."""
+    """Whether other consumers have taken messages from the queue."""
     readers: dict[int, int] = {}
-    """When the latest receivers last had a batch."""
+    """When each of the latest receivers last had a batch, by its `Sighting.reader`."""
     streams: dict[tuple[str, bytes], _SeenStream] = {}
-    """The one that was quiet for longest comes first."""
+    """The streams by sender and id. The one that has been quiet for longest comes first."""
     switches: int | None = None
-    """The queue's switches as the latest receiver has left them, if it was alone."""
+    """The queue's count of consumer switches as the last receiver left it, or None if that receiver
+    was not alone or the count is unknown.
+    """
     evicted_ms: int = 0
-    """What was sealed until then may belong to a stream that was forgotten."""
+    """A batch sealed up to this time may belong to a stream that was evicted."""
 
     def fold(self, sightings: Iterable[Sighting]) -> None:
         """Add sightings. Adding one again changes nothing."""
@@ -152,7 +167,9 @@ class SeenStreams(msgspec.Struct, array_like=True):
         return 0
 
     def _lowest(self, sighting: Sighting) -> int:
-        """A start that needs none of the broker's claims; 0: there is none."""
+        """Return a number to start watching from that relies on none of the broker's claims,
+        or 0.
+        """
         if self.evicted_ms and not (sighting.first and sighting.sealed_ms > self.evicted_ms):
             return 0
         return sighting.settled[0][0] if sighting.whole and sighting.settled else 0
@@ -160,17 +177,20 @@ class SeenStreams(msgspec.Struct, array_like=True):
     def _evict(self) -> None:
         if (surplus := len(self.streams) - WATCHED_STREAMS) <= 0:
             return
-        # Those with a gap go last: a broker could replay old streams to push them out.
+        # Evict streams with missing numbers last, or a broker could hide a gap by replaying old
+        # streams.
         order = sorted(self.streams.items(), key=lambda it: bool(it[1].start and it[1].unseen))
         for key, stream in islice(order, surplus):
             del self.streams[key]
-            # If it comes back, what was seen of it must not look lost.
+            # If the evicted stream returns, its earlier messages must not be reported as missing.
             self.since_ms, self.backlog = max(self.since_ms, stream.at_ms), False
             self.contested = True
             self.evicted_ms = max(self.evicted_ms, stream.at_ms)
 
     def missing(self) -> Missing:
-        """The missing numbers. They may still be in the queue, or with a receiver."""
+        """Return the missing numbers. Their messages may still be in the queue, or with a
+        receiver.
+        """
         return {key: it.unseen for key, it in self.streams.items() if it.start and it.unseen}
 
     def close(self, suspects: Missing) -> Missing:
@@ -181,19 +201,21 @@ class SeenStreams(msgspec.Struct, array_like=True):
         return lost
 
     def restart(self, now_ms: int, *, certain: bool = True) -> None:
-        """Others have taken messages, or may have: watch only what is sealed from now on."""
+        """Watch only messages sealed from now on, because other consumers have or may have taken
+        some.
+        """
         self.since_ms, self.backlog = max(now_ms, self.since_ms), False
         self.contested |= certain
         for stream in self.streams.values():
             stream.start = 0
 
     def shared(self, reader: int, reader_ms: int) -> bool:
-        """Whether another receiver has had a batch since that one started."""
+        """Return whether a receiver other than `reader` has had a batch since `reader_ms`."""
         return any(at >= reader_ms for other, at in self.readers.items() if other != reader)
 
 
 def still_missing(before: Missing, now: Missing) -> Missing:
-    """The numbers in both."""
+    """Return the numbers that were missing `before` and are still missing `now`."""
     both = {key: spans.common(numbers, now.get(key, ())) for key, numbers in before.items()}
     return {key: numbers for key, numbers in both.items() if numbers}
 
@@ -204,7 +226,9 @@ _decode_sighting: Final = msgspec.msgpack.Decoder(Sighting).decode
 
 
 def restored(stored: bytes | None, rows: Iterable[bytes], more: Iterable[Sighting]) -> SeenStreams:
-    """A queue's streams as an Inbox has stored them, with its `rows` of sightings and `more`."""
+    """Decode a queue's `stored` streams, and fold in the sightings in the Inbox's `rows` and in
+    `more`.
+    """
     streams = _decode_streams(stored) if stored else SeenStreams()
     streams.fold([*sorted(map(_decode_sighting, rows), key=attrgetter("at_ms")), *more])
     return streams

@@ -1,4 +1,6 @@
-"""How a delivery ends, as a value: it can be decided in one place and applied in another."""
+"""A message's settlement as a value, so that it can be decided in one place and applied in
+another.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +14,9 @@ from ciphermq.errors import UsageError
 from ciphermq.protocol.bitmap import Bitmap
 
 _LONGEST_TEXT: Final = 1024
-"""Characters of a reason or a detail that are sent. The broker keeps fewer, and a whole traceback
-might not fit a frame."""
+"""The most characters of a reason or a detail that are sent. The broker keeps fewer, and a whole
+traceback might not fit in a frame.
+"""
 
 
 class Disposition(enum.Enum):
@@ -36,7 +39,9 @@ class Settlement(NamedTuple):
     """Whether a rejection is reported to a sender that asks for receipts."""
 
     def apply(self, settling: BatchAcks, bits: Bitmap) -> None:
-        """Settle those of these messages that are still open, in the receiver's thread."""
+        """Settle those of the messages `bits` that are still unsettled. Call this in the receiver's
+        thread.
+        """
         if self.action is Disposition.ACK:
             settling.ack(bits)
         elif self.action is Disposition.REJECT:
@@ -51,17 +56,17 @@ ACK: Final = Settlement(Disposition.ACK)
 
 
 def nack(delay: Seconds | None = None) -> Settlement:
-    """Requeue, and count a delivery attempt. Raises `UsageError`."""
+    """Return the settlement that requeues and counts a delivery attempt. Raises `UsageError`."""
     return Settlement(Disposition.NACK, _checked(delay))
 
 
 def release(delay: Seconds | None = 0) -> Settlement:
-    """Requeue, without counting a delivery attempt. Raises `UsageError`."""
+    """Return the settlement that requeues without counting an attempt. Raises `UsageError`."""
     return Settlement(Disposition.RELEASE, _checked(delay))
 
 
 def reject(reason: str, detail: str = "") -> Settlement:
-    """Make a dead letter. Raises `UsageError`."""
+    """Return the settlement that makes a dead letter. Raises `UsageError`."""
     reason = arguments.text("reason", reason)[:_LONGEST_TEXT]
     detail = arguments.text("detail", detail)[:_LONGEST_TEXT]
     return Settlement(Disposition.REJECT, None, reason, detail)

@@ -47,7 +47,7 @@ class Subscription:
     ) -> None:
         """See `QueueSubscription`."""
         self.stopping = False
-        """The receiver wants no more messages."""
+        """Whether the receiver wants no more messages."""
         self._context = context
         self._unsealer = unsealer
         self.queue = queue
@@ -69,9 +69,9 @@ class Subscription:
         self.started = False
         self._closing: asyncio.Future[None] | None = None
         self._retry_token_at: float | None = None
-        """When to try the missing token again; None: nothing waits for it."""
+        """When to try the missing hardware token again, or None if no batch waits for it."""
         self._token_missing = False
-        """Whether a missing token was logged, and its return was not."""
+        """Whether the log has said that the token is missing, and not yet that it is back."""
         self._waiting = False
         self._woken = False
         """Whether `wait` has let the event loop run since the last `take`."""
@@ -94,12 +94,15 @@ class Subscription:
 
     @property
     def ack_interval(self) -> float:
-        """The longest time until acks are flushed: less than usual for a queue with a short ack
-        timeout."""
+        """The longest time in seconds until acks are flushed. It is shorter for a queue with a
+        short ack timeout.
+        """
         return min(limits.ACK_INTERVAL, self.feed.ack_timeout / 4)
 
     def bound_to(self, route: SubscribedRoute, siblings: Siblings) -> None:
-        """Make this the subscription of `route`, among `siblings`. Called before `start`."""
+        """Make this the subscription of the binding `route`, sharing its queue with `siblings`.
+        Call this before `start`.
+        """
         if self.feed.exclusive:
             raise UsageError(
                 "a subscription shares its queue with this client's others, so it can't be "
@@ -125,7 +128,8 @@ class Subscription:
 
     def call_on_ending(self, method: Callable[[], None]) -> None:
         """Call `method` when a connection is about to end, and acks can still be sent on it."""
-        # The connection holds the callback, and would keep a dropped client from being collected.
+        # Keep only a weak reference: the connection holds the callback, and would otherwise keep an
+        # abandoned client from being garbage-collected.
         weak = WeakMethod(method)
 
         def call() -> None:
@@ -142,16 +146,17 @@ class Subscription:
         return self.feed.buffered and self._retry_token_at is None
 
     async def take(self, most: int, size: int = limits.PREFETCH_BYTES) -> list[UnsealedBatch]:
-        """Up to `most` of the delivered batches, opened, and no more once they have `size` bytes;
-        none: `wait` for some.
+        """Open and return up to `most` delivered batches, stopping once they have `size` bytes. If
+        the list is empty, call `wait`.
 
-        While a needed hardware token is unavailable, batches that need it wait here. Raises why no
-        more deliveries will come, or another `ReceiverFault`; the batch stays here then.
+        While a hardware token is unavailable, the batches that need it stay buffered. Raises the
+        error that has ended the deliveries, or a `ReceiverFault`, after which the batch stays
+        buffered too.
         """
         self.start()
-        # First, so that everything that happens from here on ends the next `wait`.
+        # Clear the event first, so that anything that arrives from here on ends the next `wait`.
         self.feed.arrived.clear()
-        # A loop whose body never awaits would otherwise block the event loop.
+        # Yield once, or an application whose loop never awaits would block the event loop.
         if self.feed.buffered and not self._woken:
             await asyncio.sleep(0)
         self._woken = False
@@ -162,8 +167,8 @@ class Subscription:
         arrivals: list[UnsealedBatch] = []
         if self._retry_token_at is not None and self.loop.time() < self._retry_token_at:
             return arrivals
-        # Also when the batch that waited for the token was lost with its connection: otherwise
-        # `wait` would return at once, again and again.
+        # Reset this even if the batch that waited for the token was lost with its connection.
+        # Otherwise every later `wait` would return at once.
         self._retry_token_at = None
         try:
             while len(arrivals) < most and size > 0 and (delivery := self.feed.take()) is not None:
@@ -200,11 +205,12 @@ class Subscription:
         self._retry_token_at = self.loop.time() + limits.TOKEN_POLL
 
     async def wait(self, due: float | None, left: float | None, of: float | None) -> None:
-        """Wait until something has come since `take`, at most `due` seconds.
+        """Wait until something has arrived since the last `take`, for at most `due` seconds.
 
-        Raises `WaitTimeout` after `left` seconds, the rest of the timeout `of`.
+        Raises `WaitTimeout` after `left` seconds. `of` is the receiver's whole timeout, which the
+        error quotes.
         """
-        if self.stopping:  # set by another thread, before `take` cleared the event
+        if self.stopping:  # another thread set this before `take` cleared the event
             return
         self.renew_in_time()
         look = None if self._retry_token_at is None else self._retry_token_at - self.loop.time()
@@ -213,7 +219,8 @@ class Subscription:
             limit = max(0.0, min(each for each in (due, left, look) if each is not None))
         arrived = self.feed.arrived
         self._waiting, self._woken = True, not arrived.is_set()
-        # `asyncio.timeout` costs more than the wait itself, and only the caller's timeout needs it.
+        # `asyncio.timeout` costs more than the wait itself. So we use it only for the caller's
+        # timeout, which must raise, and a plain timer otherwise.
         timer = None
         if limit is not None and limit != left:
             timer = self.loop.call_later(limit, arrived.set)
@@ -241,26 +248,30 @@ class Subscription:
         self.feed.renew()
 
     def renew_in_time(self) -> None:
-        """Renew if that is due: otherwise the broker would redeliver unacked messages."""
+        """Renew the unacked messages if that is due, so that the broker doesn't redeliver them."""
         if (now := self.loop.time()) - self._renewed >= renewal_of(self.feed.ack_timeout):
             self._renewed = now
             self.feed.renew()
 
     @property
     def renewal(self) -> float:
-        """Seconds between two calls of `renew` that keep unacked messages here."""
+        """The seconds between two calls of `renew` that keep the broker from redelivering
+        messages.
+        """
         return renewal_of(self.feed.ack_timeout)
 
     def allow_for(self, done: int) -> None:
-        """`done` messages are done, and only wait for an Inbox's commit: let the broker deliver
-        others meanwhile. Otherwise they would use up the prefetch, and the receiver would wait."""
+        """Raise the prefetch by `done`, the number of messages that only wait for an Inbox's
+        commit. Otherwise those messages would use up the prefetch, and the receiver would sit idle.
+        """
         self._done = done
         self.feed.set_prefetch(self._prefetch + done)
 
     def limit_prefetch(self, most: int) -> None:
-        """Use no more of the prefetch than this, until the next call."""
+        """Lower the prefetch to at most `most`, until the next call."""
         self._prefetch = min(most, self._full_prefetch)
-        # With so little credit, a free slot can't wait until half of it is missing.
+        # Credit is normally topped up when half of it is used. With a small prefetch that would
+        # leave a call slot idle, so top up eagerly.
         self.feed.credit.eager = most < self._full_prefetch
         self.allow_for(self._done)
 
@@ -269,7 +280,7 @@ class Subscription:
         await self.feed.end(self._context.timeouts.close)
 
     def fail(self, error: Exception) -> None:
-        """Make `take` raise this."""
+        """Make `take` raise `error`."""
         self.feed.fail(error)
 
     def wake(self) -> None:
@@ -287,12 +298,12 @@ class Subscription:
         self.wake()
 
     async def close(self) -> None:
-        """Return unsettled messages."""
+        """End the consumer, and return its unsettled messages to the queue."""
         self._context.topology.release(self)
         self.stopping = True
         self.wake()
         if self.started:
-            # A cancellation ends only the wait. Otherwise the broker would keep the consumer, and
+            # Shield the stop from cancellation. Otherwise the broker would keep the consumer, and
             # go on giving it messages that nobody takes.
             self._closing = asyncio.ensure_future(self.feed.stop(self._context.timeouts.close))
             await asyncio.shield(self._closing)

@@ -1,12 +1,12 @@
-"""A queue's deliveries, from one connection after the other.
+"""Consumes one queue across reconnections, and buffers its deliveries.
 
 A consumer belongs to one connection. `QueueSubscription` starts a new one on each connection, under
 the same name (so the broker ends the old one at once and takes back its unacked messages), and
 buffers deliveries until they are taken. When a connection is replaced, the old consumer is
 cancelled before the new one starts; its deliveries can still be settled on the old connection.
 
-An *exclusive* subscription is a standby while the broker refuses its consumer, and asks again and
-again. It also becomes a standby when the broker ends its consumer after an ack timeout.
+An *exclusive* subscription is a standby while the broker refuses its consumer, and keeps asking. It
+also becomes a standby when the broker ends its consumer after an ack timeout.
 """
 
 from __future__ import annotations
@@ -41,8 +41,9 @@ from ciphermq.errors import (
 )
 
 _QUIET_REFUSALS: Final = 4
-"""A broker that restarts refuses a consumer for a moment. After this many refusals the log says
-why."""
+"""After this many refusals of a consumer, the reason is logged. The first ones are not, because a
+restarting broker refuses consumers for a moment.
+"""
 
 STANDBY_INTERVAL: Final = 1.0  # limit
 """The longest time between two attempts of an exclusive receiver's standby to take the queue."""
@@ -52,7 +53,9 @@ _token_log = get_logger("client.token")
 
 
 class QueueSubscription:
-    """Deliveries of one queue (a `reconnect.ConnectionListener`)."""
+    """The deliveries of one queue, on whichever connection is current. It implements
+    `reconnect.ConnectionListener`.
+    """
 
     def __init__(
         self,
@@ -64,20 +67,23 @@ class QueueSubscription:
         on_ending: Callable[[], None],
         exclusive: bool = False,
     ) -> None:
-        """`on_ending` is called when a connection is about to end, and acks can still be sent on
-        it."""
+        """Create the subscription. `on_ending` is called when a connection is about to end, while
+        acks can still be sent on it.
+        """
         self.queue = queue
         self.exclusive = exclusive
         self.standby = False
-        """Whether it is exclusive, and waits for the broker to give it the queue."""
+        """Whether the subscription is exclusive, and waits for the broker to give it the queue."""
         self.name = name or f"receiver-{chance.ids.randbytes(6).hex()}"
         """The consumer's name: unique to the receiver, and constant across connections."""
         self._instance = chance.ids.randbytes(8).hex()
-        """Tells the broker that this receiver has survived its last connection."""
+        """A random id of this receiver. After a reconnect it shows the broker that the receiver has
+        not crashed.
+        """
         self.arrived = asyncio.Event()
         """Set when something has happened that a waiting receiver must look at."""
         self.failure: Exception | None = None
-        """Why no more deliveries will come."""
+        """The error because of which no more deliveries will come, if any."""
         self.counts = QueueEvidence(queue)
         self._context = context
         self._credit = CreditWindow(prefetch)
@@ -86,35 +92,38 @@ class QueueSubscription:
         self.on_ending = on_ending
         self._buffer: deque[BrokerDelivery] = deque()
         self._consumers: list[ConsumerDeliveries] = []
-        """The last one is in use; others still have unsettled deliveries."""
+        """The last consumer is in use. The earlier ones still have unsettled deliveries."""
         self._served: BrokerConnection | None = None
         self._changed = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
         self._stopping = False
         self._suspended = False
         self._final = False
-        """Whether the suspension is for good, so that no other consumer is started."""
+        """Whether the suspension is permanent, so that no other consumer is started."""
         self.hung = False
         """Whether all of the receiver's handlers are overdue. Set by their scheduler."""
         self._must_retire = False
         self._placeholder: ConsumerDeliveries | None = None
-        """A consumer without credit, while the real one is replaced. The broker drops the
-        transient requests of a queue that has no consumer even for a moment."""
+        """A consumer without credit that stands in while the real one is replaced. The broker drops
+        a queue's transient requests if the queue is without a consumer even for a moment.
+        """
         self.on_consuming: Callable[[], None] | None = None
         """Called when a consumer has started."""
         self.ack_timeout: float = limits.ACK_TIMEOUT
-        """The queue's ack timeout in seconds; the default while it is not known."""
+        """The queue's ack timeout in seconds, or the default until the broker has reported it."""
         self.starting = True
-        """The first attempt to start a consumer has not ended yet."""
+        """Whether the first attempt to start a consumer is still going on."""
 
     @property
     def consuming(self) -> bool:
-        """Whether the broker has a consumer for this now."""
+        """Whether the broker has a consumer for this subscription now."""
         return bool(self._consumers) and self._consumers[-1].connection.alive and not self.standby
 
     @property
     def credit(self) -> CreditWindow:
-        """The credit of the present consumer, from which that of the next one is made."""
+        """The credit window of the current consumer. The next consumer's window is derived
+        from it.
+        """
         return self._credit
 
     def start(self) -> None:
@@ -129,9 +138,9 @@ class QueueSubscription:
         )
 
     def withdraw(self) -> None:
-        """The receiver will take no more deliveries.
+        """Note that the receiver will take no more deliveries.
 
-        This matters only if siblings could take them.
+        This does nothing here. `SiblingSubscription` passes the deliveries to its siblings.
         """
 
     @property
@@ -140,13 +149,13 @@ class QueueSubscription:
         return bool(self._buffer)
 
     def take(self) -> BrokerDelivery | None:
-        """The oldest delivery in the buffer."""
+        """Remove and return the oldest buffered delivery, or None if there is none."""
         return self._buffer.popleft() if self._buffer else None
 
     def put_back(self, deliveries: list[BrokerDelivery]) -> None:
         """Return the deliveries that were taken last to the buffer, unless they are settled."""
         self._buffer.extendleft(
-            # A lost one is redelivered on another connection.
+            # The broker redelivers a lost delivery on another connection.
             each
             for each in reversed(deliveries)
             if each.live and not each.lost
@@ -159,7 +168,9 @@ class QueueSubscription:
                 consumer.renew()
 
     async def wait_for_nacks(self) -> None:
-        """Wait until the nacks so far are stored, or their connections have ended."""
+        """Wait until the broker has stored the nacks sent so far, or their connections have
+        ended.
+        """
         for consumer in list(self._consumers):
             await consumer.connection.wait_for_nacks()
 
@@ -175,15 +186,17 @@ class QueueSubscription:
 
     @property
     def counts_every_nack(self) -> bool:
-        """Whether the broker is of 2.0.0a1, where any requeue costs a delivery attempt."""
+        """Whether the broker is release 2.0.0a1, which counts every requeue as a delivery
+        attempt.
+        """
         return any(each.max_tries is None for each in self._consumers[-1:])
 
     def suspend(self, *, final: bool) -> None:
         """Ask for no deliveries until `resume`. Those that have arrived can still be settled.
 
-        Credit can't be taken back, so the consumer is cancelled. Unless that is `final`, one
-        without credit replaces it: the broker can still end that one, and keeps its queue. An
-        exclusive consumer is not replaced, so that a standby can take over.
+        Credit can't be taken back, so the consumer is cancelled. Unless the suspension is `final`,
+        a consumer without credit replaces it, so that the broker keeps the queue and can still end
+        the subscription. An exclusive consumer is not replaced, so that a standby can take over.
         """
         self._suspended = self._must_retire = True
         self._final = final
@@ -210,7 +223,9 @@ class QueueSubscription:
         return sum(each.live.bit_count() for each in held if not (each.transient or each.lost))
 
     def transient_batches(self) -> set[bytes]:
-        """The keys of the unsettled batches that a requeue would drop."""
+        """Return the keys of the unsettled transient batches, which the broker would drop on a
+        requeue.
+        """
         held = (each for consumer in self._all_consumers() for each in consumer.held.values())
         return {each.batch for each in held if each.transient}
 
@@ -222,7 +237,9 @@ class QueueSubscription:
         self._buffer = deque(each for each in self._buffer if each.live)
 
     def _requeue_retired(self) -> None:
-        """Requeue the unsettled messages of cancelled consumers, which no CANCEL returns now."""
+        """Requeue the unsettled messages of consumers that are already cancelled, since no further
+        CANCEL will return them.
+        """
         for consumer in self._consumers:
             if consumer.retired:
                 for delivery in list(consumer.held.values()):
@@ -245,14 +262,16 @@ class QueueSubscription:
             _log.info("the consumer ended without an answer from the broker", error=str(error))
 
     async def stop(self, limit: float) -> None:
-        """Return unsettled messages, and wait until the broker has confirmed the acks, at most
-        `limit` seconds: unconfirmed ones are redelivered."""
+        """Cancel the consumer, return its unsettled messages, and wait up to `limit` seconds for
+        the broker to confirm the acks. Messages with unconfirmed acks are redelivered.
+        """
         self._stopping = True
         self._changed.set()
         try:
             async with asyncio.timeout(limit):
                 if self._serving is not None:
-                    # Not cancelled at once: a consumer that is just being started must be ended.
+                    # Wait for the task instead of cancelling it, because it may be starting a
+                    # consumer that we must then end.
                     await asyncio.wait((self._serving,))
                 self._requeue_retired()
                 for consumer in self._consumers:
@@ -267,9 +286,12 @@ class QueueSubscription:
             if self._serving is not None:
                 self._serving.cancel()
             for consumer in self._consumers:
-                # After a timeout the broker would go on giving it messages that nobody takes.
+                # If the cancel timed out, the broker would go on delivering messages that nobody
+                # takes.
                 consumer.connection.abandon(consumer.number)
-                consumer.retired |= self._must_retire  # a CANCEL without release is on its way
+                # A pending suspension has sent a CANCEL that doesn't release the messages, so we
+                # must requeue them.
+                consumer.retired |= self._must_retire
             self._requeue_retired()
             self._context.connection.remove_listener(self)
             self._context.consumers.pop(self.stop, None)
@@ -286,7 +308,7 @@ class QueueSubscription:
                 if self._must_retire:
                     await self._retire_for_suspension()
                     continue
-                if self.standby and self._served is not None:  # its consumer was revoked
+                if self.standby and self._served is not None:  # the broker revoked the consumer
                     await self._yield_to_standbys()
                     continue
                 if connection is None or connection is self._served or not self._wants_consumer:
@@ -325,7 +347,8 @@ class QueueSubscription:
         if self.exclusive:
             if not self.standby:
                 _log.info("the receiver is a standby", queue=self.queue, reason=str(error))
-            # A connection that is being replaced need not wait for this subscription to move.
+            # Clear `_served`, so that a connection that is being replaced doesn't wait for this
+            # subscription to move.
             self.standby, self._served = True, None
             delay = min(delay, STANDBY_INTERVAL)
         elif refusals == _QUIET_REFUSALS:
@@ -333,7 +356,9 @@ class QueueSubscription:
         await self._change(delay)
 
     async def _yield_to_standbys(self) -> None:
-        """Let every standby ask before this receiver does, whose application may be stuck."""
+        """Wait long enough for every other standby to ask for the queue first, since this
+        receiver's application may be stuck.
+        """
         self._served = None
         self._changed.clear()
         await self._change(2 * STANDBY_INTERVAL)
@@ -357,12 +382,15 @@ class QueueSubscription:
             try:
                 await _retire(consumer)
             except (ConnectionLost, Unavailable, WaitTimeout):
-                # The consumer may still have credit, and only its connection's end is certain.
+                # The consumer may still have credit. Closing its connection is the only sure way to
+                # stop deliveries.
                 consumer.connection.close("a consumer can't be cancelled")
         self._must_retire, self._served = False, None
 
     async def _change(self, limit: float | None) -> None:
-        """Wait for a change, at most `limit` seconds."""
+        """Wait until the connection or the subscription's state changes, for at most `limit`
+        seconds.
+        """
         self.starting = False
         try:
             async with asyncio.timeout(limit):
@@ -400,17 +428,19 @@ class QueueSubscription:
             self.counts.unanswered += 1
             raise
         self._consumers.append(consumer)
-        consumer.set_prefetch(self._allowed)  # it may have changed while the broker answered
+        consumer.set_prefetch(self._allowed)  # the prefetch may have changed during the await
         self._forget_idle()
         if self.on_consuming is not None:
             self.on_consuming()
 
     def _started(self, consumer: ConsumerDeliveries) -> None:
-        # The application may get its first message before `_consume_on` goes on.
+        # This callback runs as soon as the broker answers, because the application may get its
+        # first message before `_consume_on` resumes.
         self.ack_timeout = consumer.ack_timeout
         if self.exclusive:
-            # The broker admits this consumer only once the former ones have no stored message
-            # unacked. So those have timed out, which it doesn't tell a cancelled consumer.
+            # The broker admits an exclusive consumer only when the former ones have no stored
+            # message unacked. So any that we still hold have timed out. The broker doesn't report
+            # that to a cancelled consumer.
             for former in self._consumers:
                 if not all(each.transient for each in former.held.values()):
                     self._revoke(former)
@@ -419,7 +449,8 @@ class QueueSubscription:
             _log.info("the standby has taken over", queue=self.queue)
         placeholder = self._placeholder
         if placeholder and placeholder.connection.alive and consumer.switches is not None:
-            # The broker has deducted a switch for the placeholder, which takes no messages.
+            # The broker has deducted a switch for the placeholder, which never takes a message. Add
+            # that switch back.
             consumer.switches += bool(consumer.switches or self.counts.switches)
         self.counts.follow(consumer)
 
@@ -445,7 +476,7 @@ class QueueSubscription:
         self.detach(consumer.connection)
 
     def fail(self, error: Exception) -> None:
-        """No more deliveries will come, because of `error`."""
+        """Record that no more deliveries will come because of `error`, and wake the receiver."""
         if self.failure is None:
             self.failure = error
         self.arrived.set()
@@ -466,19 +497,23 @@ class QueueSubscription:
         self._changed.set()
 
     def detach(self, connection: BrokerConnection) -> None:
-        """Drop its deliveries from the buffer: they are redelivered."""
+        """Drop the ended connection's deliveries from the buffer, since the broker redelivers
+        them.
+        """
         self._buffer = deque(delivery for delivery in self._buffer if not delivery.lost)
         self._changed.set()
         self.arrived.set()
 
     def ending(self, connection: BrokerConnection) -> None:
-        """Flush the acks."""
+        """Flush the acks, because the connection is about to end."""
         self.on_ending()
 
     def settled(self, connection: BrokerConnection) -> bool:
-        """Whether all its deliveries are settled and confirmed."""
+        """Return whether all deliveries on `connection` are settled, and the broker has confirmed
+        that.
+        """
         if self._served is connection and self.failure is None:
-            return False  # the consumer has not moved to the new one yet
+            return False  # the consumer has not moved to the new connection yet
         held = any(
             consumer.held for consumer in self._consumers if consumer.connection is connection
         )

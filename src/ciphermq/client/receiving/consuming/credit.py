@@ -1,8 +1,8 @@
 """A consumer's prefetch: how much credit it gives the broker.
 
-Credit counts messages, but memory counts bytes, and a message may have one byte or a million. So
-a receiver begins with little credit and measures the messages that arrive. From then on it keeps
-as many unacked or promised as its bytes allow, at most its prefetch.
+Credit counts messages, but memory counts bytes, and a message may have one byte or a million. So a
+receiver begins with little credit, and measures the messages that arrive. From then on it allows as
+many unacked or promised messages as fit its budget of bytes, but no more than its prefetch.
 """
 
 from __future__ import annotations
@@ -13,16 +13,17 @@ from ciphermq._common import limits
 from ciphermq.errors import RemoteProtocolError
 
 FIRST_CREDIT: Final = 64  # limit
-"""Messages that a receiver asks for before it knows their size: at most 64 MiB."""
+"""How many messages a receiver asks for before it knows their size. They take at most 64 MiB."""
 
 
 _SMOOTHING: float = 7 / 8
 """Weight of the old average in the new one: a few batches are enough to adapt."""
 _LARGE: Final = limits.SEND_BATCH // 2
-"""Delivered bytes from which an extra frame with credit costs little in comparison.
+"""If the missing credit stands for at least this many bytes, it is topped up early, since one more
+frame then costs little in comparison.
 
-A prefetch is only four full batches, so a receiver that asked when three are done would wait for
-the next.
+A prefetch holds only four full batches, so a receiver that asked for more only after three were
+done would have to wait for the next.
 """
 
 
@@ -30,23 +31,29 @@ class CreditWindow:
     """The credit of one consumer."""
 
     def __init__(self, prefetch: int, budget: int = limits.PREFETCH_BYTES) -> None:
-        """Allows `prefetch` messages and about `budget` bytes unacked, at most."""
+        """Allow at most `prefetch` messages, and about `budget` bytes, to be unacked."""
         self._prefetch = prefetch
         self._step = prefetch
-        """With a prefetch that grows, credit is still given in steps of the first."""
+        """The initial prefetch. Even if the prefetch grows, this decides how often credit is
+        given.
+        """
         self._budget = budget
         self._average = 0.0
         self.promised = 0
-        """Given to the broker and not used yet. Below zero when the last batch had more."""
+        """Credit that the broker has been given and has not used. It is negative if the last batch
+        had more messages than the credit.
+        """
         self.unacked = 0
         """Messages that were delivered and are not settled."""
         self.eager = False
-        """Whether to give any missing credit once the broker has none. Otherwise messages that stay
-        unacked would end the deliveries when they fill half of the prefetch."""
+        """Whether to give any missing credit as soon as the broker has none left. Otherwise
+        deliveries would stop once messages that stay unacked fill half of the prefetch.
+        """
 
     def successor(self) -> CreditWindow:
-        """The credit of the same receiver's next consumer, which already knows the messages'
-        size."""
+        """Return the window for the same receiver's next consumer. It keeps the measured message
+        size.
+        """
         credit = CreditWindow(self._prefetch, self._budget)
         credit._average, credit._step, credit.eager = self._average, self._step, self.eager
         return credit
@@ -57,12 +64,12 @@ class CreditWindow:
         return self.top_up()
 
     def open(self) -> int:
-        """The credit to begin with."""
+        """Return the credit with which the consumer starts, and count it as promised."""
         self.promised = self.target()
         return self.promised
 
     def delivered(self, messages: int, size: int) -> None:
-        """A delivery with `messages` messages arrived, in a sealed batch of `size` bytes.
+        """Account for a delivery of `messages` messages, in a sealed batch of `size` bytes.
 
         Raises `RemoteProtocolError` when the credit was already used up.
         """
@@ -78,15 +85,19 @@ class CreditWindow:
         )
 
     def settled(self, messages: int) -> int:
-        """`messages` were settled. Returns the credit to give now, mostly none."""
+        """Account for `messages` settled messages. Return the credit to give now, usually 0."""
         self.unacked -= messages
         return self.top_up()
 
     def top_up(self) -> int:
-        """The credit to give now: all that is missing, once that is half of the target or step, or
-        an eighth of it and a large batch."""
+        """Return the credit to give now, and count it as promised.
+
+        To save frames, the missing credit is given only once it is half of the target or of the
+        step, whichever is smaller. An eighth is enough if it stands for `_LARGE` bytes.
+        """
         target = self.target()
-        # A batch may exceed the credit. That debt counts too: the broker deducts it first.
+        # `promised` is negative if a batch exceeded the credit. That debt is part of what is
+        # missing, because the broker deducts it first.
         missing = target - self.promised - self.unacked
         parts = 8 if missing * self._average >= _LARGE else 2
         if missing <= 0 or (
@@ -98,7 +109,7 @@ class CreditWindow:
         return missing
 
     def target(self) -> int:
-        """How many messages may be unacked now."""
+        """Return how many messages may be unacked now."""
         if not self._average:
             return min(self._prefetch, FIRST_CREDIT)
         return min(self._prefetch, max(1, int(self._budget / self._average)))

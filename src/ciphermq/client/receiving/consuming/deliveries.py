@@ -24,10 +24,12 @@ from ciphermq.protocol.cmq2.frames import FIRST_TRANSIENT_TAG, DeliverFrame, Ok,
 from ciphermq.protocol.envelope import ReceiverRef, read_header
 
 RECEIPT_ACK_WAIT: Final = 2.0  # limit
-"""How long the ack of a message with a key waits for the confirm of its receipt, at most."""
+"""The longest time that the ack of a message with a key waits for the broker to confirm the
+message's receipt.
+"""
 
 _NOTHING: Final = b"\0"
-"""A bitmap without any message: it says only that the delivery is still wanted."""
+"""A bitmap without any message. An ack with it only renews the delivery."""
 
 _REMEMBERED: Final = 1024
 """Acks are remembered for at least this many batches: more than arrive while an ack is in
@@ -35,7 +37,9 @@ flight."""
 
 
 def renewal_of(ack_timeout: float) -> float:
-    """Seconds between renewals of unacked deliveries: short enough that one may be late."""
+    """Return the seconds between renewals of unacked deliveries. One renewal may be late without
+    causing a timeout.
+    """
     return min(limits.ACK_RENEWAL, ack_timeout / 3)
 
 
@@ -55,19 +59,21 @@ class ConsumerDeliveries:
         self.number = 0
         """The broker's number for the consumer; 0 before it is known, and for fetches."""
         self.retired = False
-        """A consumer on another connection has taken over; deliveries are still settled here."""
+        """Whether the consumer was cancelled or replaced. Its deliveries are still settled here."""
         self.revoked = False
-        """It was exclusive, and the broker has ended it and taken its deliveries back."""
+        """Whether the broker has ended this exclusive consumer, and taken its deliveries back."""
         self.held: dict[int, BrokerDelivery] = {}
         """Unsettled deliveries by tag, oldest first."""
         self.max_tries: int | None = None
-        """The queue's limit of delivery attempts; None: not known."""
+        """The queue's limit on delivery attempts, or None if the broker has not reported one."""
         self.switches: int | None = None
         """See `Ok.switches`."""
         self.consumed_ms = 0
         """See `Ok.consumed_ms`."""
         self.started_ms = 0
-        """When it started, by the broker's clock; 0: an older broker has not said so."""
+        """When the consumer started, by the broker's clock, or 0 if an older broker has not
+        reported it.
+        """
         self.had_delivery = False
         self._on_started = on_started
         self._ack_timeout_ms: int | None = None
@@ -79,8 +85,8 @@ class ConsumerDeliveries:
         self._acked: dict[bytes, Bitmap] = {}
         """Recently acked messages, by batch."""
         self._acked_before: dict[bytes, Bitmap] = {}
-        """The older half of the recently acked messages, so that they are dropped without a
-        search.
+        """The previous generation of `_acked`. With two generations, old acks can be dropped
+        without a search.
         """
         self._credit = credit
         self._on_delivery = on_delivery
@@ -99,7 +105,7 @@ class ConsumerDeliveries:
 
     @property
     def ack_timeout(self) -> float:
-        """The queue's ack timeout in seconds; `math.inf`: it has none."""
+        """The queue's ack timeout in seconds, or `math.inf` if the queue has none."""
         if self._ack_timeout_ms is None:
             return limits.ACK_TIMEOUT
         return self._ack_timeout_ms / 1000 or math.inf
@@ -124,14 +130,19 @@ class ConsumerDeliveries:
             self._on_delivery(delivery)
 
     def _ack_again(self, delivery: BrokerDelivery) -> None:
-        """Ack again what this consumer has acked already: the broker's timeout came before the ack
-        arrived, and the broker redelivered it."""
+        """Ack the redelivered messages that this consumer has acked before. The broker redelivers
+        them if its ack timeout came before the ack arrived.
+        """
         batch = delivery.batch
         delivery.ack(self._acked.get(batch, 0) | self._acked_before.get(batch, 0))
 
     def _takes_the_place(self, delivery: BrokerDelivery) -> bool:
-        """Whether this consumer already has the same messages unacked: they timed out at the
-        broker, and came back here. Then the work on them continues for the new delivery."""
+        """Merge a redelivery into the unacked delivery of the same messages, and return whether
+        there was one.
+
+        This happens when messages time out at the broker and come back to the same consumer. The
+        work on them continues, and settles the new delivery.
+        """
         former = self._latest.get(delivery.batch) if delivery.batch else None
         if former is None or former.live != delivery.live:
             return False
@@ -145,23 +156,28 @@ class ConsumerDeliveries:
         return True
 
     def inherit_acks(self, former: ConsumerDeliveries) -> None:
-        """Deduplicate by the acks of the consumer that this one replaces on its connection."""
+        """Take over the recent acks of the consumer that this one replaces on the same connection,
+        to recognise redeliveries.
+        """
         self._acked, self._acked_before = former._acked, former._acked_before
 
     def cancelled(self, error: Refused) -> None:
-        """The broker has ended the consumer."""
+        """Report that the broker has ended the consumer."""
         if self._on_cancelled is not None:
             self._on_cancelled(self, error)
 
     def next_linger(self) -> float:
-        """How long the ack that is being sent may wait for others: not at all, unless more are
-        likely, because other deliveries are unacked or lone ones follow each other closely.
+        """Return how long the next ack may wait to be sent together with others.
 
-        So the last ack of a backlog or a fetch goes at once: the program may be about to end.
+        It waits only if more acks are likely: other deliveries are unacked, or single acks have
+        been following each other closely.
+
+        So the last ack of a backlog or a fetch is sent at once, since the program may be about to
+        end.
         """
         if len(self.held) > 1:
             return limits.ACK_LINGER
-        if not self.number:  # nothing follows a fetch
+        if not self.number:  # a fetch, after which no more deliveries come
             return 0.0
         before, self._last_lone_ack = self._last_lone_ack, clock.source.monotonic()
         return limits.ACK_LINGER if self._last_lone_ack - before < limits.ACK_LINGER else 0.0
@@ -174,7 +190,7 @@ class ConsumerDeliveries:
             self._acked[batch] = self._acked.get(batch, 0) | bits
 
     def settled(self, delivery: BrokerDelivery, messages: int) -> None:
-        """`messages` messages of a delivery were settled."""
+        """Account for `messages` settled messages of a delivery, and top up the credit."""
         if not delivery.live:
             self.held.pop(delivery.tag, None)
             if self._latest.get(delivery.batch) is delivery:
@@ -182,19 +198,22 @@ class ConsumerDeliveries:
         self._settled_tag = max(self._settled_tag, delivery.tag)
         if self._credit is not None:
             self._give(self._credit.settled(messages))
-        # The application is at work, so it still wants its unacked messages, even if it asks for no
-        # more.
+        # A settlement shows that the application is still working. So renew its other messages,
+        # even if it asks for no new ones.
         if clock.source.monotonic() - self._renewed > renewal_of(self.ack_timeout):
             self.renew()
 
     def renew(self) -> None:
         """Tell the broker that all unacked messages are still wanted."""
         self._renewed = clock.source.monotonic()
-        # Transient deliveries have the highest tags. Their renewal counts for no stored message.
+        # Renew in the order of tags. Transient deliveries have the highest tags, and renewing one
+        # of them doesn't renew any stored message.
         for tag in sorted(self.held):
             self.connection.ack(tag, _NOTHING)
             if self._ack_timeout_ms is not None and tag > self._settled_tag:
-                break  # a broker that sends its timeout knows that later ones only wait
+                # A broker that reports its ack timeout also knows that later deliveries only wait
+                # behind this one.
+                break
 
     def set_prefetch(self, prefetch: int) -> None:
         """Allow `prefetch` unacked messages."""
@@ -207,7 +226,7 @@ class ConsumerDeliveries:
 
 
 class BrokerDelivery:
-    """One unsettled delivery (a `messages.DeliveryHolder`)."""
+    """One unsettled delivery from the broker. It implements `acks.DeliveryHolder`."""
 
     __slots__ = (
         "_consumer",
@@ -227,12 +246,15 @@ class BrokerDelivery:
         self._consumer = consumer
         self._nacked = False
         self._names_messages = False
-        """Set once an ack was withheld: "all that is left" would include its messages."""
+        """Whether each settlement must list its messages. This is set once an ack was withheld,
+        because the short form "all that is left" would include the withheld messages.
+        """
         self.ack_gate: AckGate | None = None
         self.frame = frame
         self.batch, self.count, self.receivers, self.route = _batch(frame)
-        """The batch's key, empty if it can't be read, the number of messages in the whole batch,
-        its receivers, and its exchange and routing key. None of these is verified."""
+        """From the batch's unverified header: its key (empty if the header is unreadable), its
+        number of messages, its receivers, and its exchange and routing key.
+        """
         self.reader: object = None
         """The subscription that holds this delivery, where several share their deliveries."""
         self.live = bitmap.decode(frame.bitmap, self.count)
@@ -245,7 +267,7 @@ class BrokerDelivery:
 
     @property
     def transient(self) -> bool:
-        """Whether the broker has not stored it, so that a requeue would drop it."""
+        """Whether the broker has not stored the batch, so that a requeue would drop it."""
         return self.frame.tag >= FIRST_TRANSIENT_TAG
 
     @property
@@ -259,7 +281,7 @@ class BrokerDelivery:
         return self._consumer.revoked or not self._consumer.connection.alive
 
     async def read_chunk(self, number: int) -> bytes:
-        """A chunk of the payload whose manifest this delivery is, sealed.
+        """Read a sealed chunk of the payload whose manifest is in this delivery.
 
         Raises `NotFound`, `PreconditionFailed` when the broker has taken the delivery back,
         `ConnectionLost`, `WaitTimeout`.
@@ -270,7 +292,9 @@ class BrokerDelivery:
         return chunk
 
     def with_chunk(self, sealed: bytes) -> BrokerDelivery:
-        """This delivery with a chunk of its payload in place of its batch, for opening it."""
+        """Return a copy of this delivery with a chunk in place of its batch, so the chunk can be
+        opened.
+        """
         return BrokerDelivery(self._consumer, replace(self.frame, sealed=sealed))
 
     def ack(self, bits: Bitmap) -> None:
@@ -282,8 +306,8 @@ class BrokerDelivery:
             connection = consumer.connection
             receipt = None if self.ack_gate is None else self.ack_gate()
             self._names_messages |= receipt is not None
-            # A released broker ignores a nack after the ack timeout, and would take those messages
-            # for part of "all that is left".
+            # After a nack, list the acked messages. Older brokers ignore a nack that comes after
+            # the ack timeout, and would count the nacked messages as part of "all that is left".
             named = bitmap.encode(bits, self.count) if self._nacked else self._encoded(bits)
             if receipt is None:
                 connection.ack(self.tag, named, linger=consumer.next_linger())
@@ -323,11 +347,12 @@ class BrokerDelivery:
             self._consumer.settled(self, bits.bit_count())
 
     def release(self, bits: Bitmap) -> None:
-        """Does nothing: the broker takes back all unacked messages when the consumer is
-        cancelled."""
+        """Do nothing, because the broker takes back all unacked messages when the consumer is
+        cancelled.
+        """
 
     def _encoded(self, bits: Bitmap) -> bytes:
-        # An empty bitmap means "all that is left", which is true for most batches.
+        # An empty bitmap is the short form for "all that is left", which suits most batches.
         return bitmap.encode(bits, self.count) if self.live or self._names_messages else b""
 
 
@@ -337,7 +362,7 @@ def _batch(frame: DeliverFrame) -> tuple[bytes, int, tuple[ReceiverRef, ...], tu
     except BatchError:
         # Opening the batch will report the error. Until then it counts as one message.
         return b"", 1, (), ("", "")
-    # With the sender: otherwise a client could reuse another's id, and its batch be taken for the
-    # other.
+    # The key includes the sender. Otherwise a client could reuse another client's batch id, and
+    # have its batch mistaken for the other's.
     key = header.sender.encode() + header.batch_id
     return key, header.count, header.receivers, (header.exchange, header.routing_key)

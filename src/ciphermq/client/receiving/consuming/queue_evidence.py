@@ -1,7 +1,8 @@
 """What the broker says about a receiver's queue: whether it is empty, and whether others read it.
 
-Nothing here can be verified. A broker counts how often a queue's deliveries have switched to
-another consumer. A receiver that is alone causes one switch on each connection.
+Nothing here can be verified. A broker counts a *switch* each time that a queue delivers to another
+consumer than before. A receiver that is alone causes one switch on each connection, so further
+switches reveal other consumers.
 """
 
 from __future__ import annotations
@@ -20,33 +21,35 @@ _TIMEOUT: Final = 10.0
 """Seconds for the broker's answer, during which the receiver delivers nothing."""
 
 _MOST_SWITCHES: Final = 2**64 - 1
-"""An Inbox can't store more, whatever the broker says."""
+"""The largest switch count that an Inbox can store. A higher count from the broker is capped."""
 
 
 class QueueLook(NamedTuple):
-    """A queue at one moment."""
+    """The state of a queue at one moment, as the broker reports it."""
 
     empty: bool = False
-    """No message is ready, requeued or unacked."""
+    """Whether no message is ready, requeued or unacked."""
     expires: bool = False
-    """The queue has a time to live."""
+    """Whether the queue has a time to live."""
 
 
 class QueueEvidence:
-    """Follows one receiver's consumers, from one connection to the next."""
+    """Collects what the broker says about one receiver's queue, from one connection to the next."""
 
     def __init__(self, queue: str) -> None:
         self.queue = queue
         self.since_ms = 0
-        """When the first consumer started."""
+        """When the receiver's first consumer started."""
         self.untouched = False
-        """Whether the queue had delivered nothing before that, as far as the broker knows."""
+        """Whether the queue had delivered nothing before `since_ms`, as far as the broker knows."""
         self.switches_before = 0
-        """The queue's switches before that."""
+        """The queue's switch count before `since_ms`."""
         self.consumed_ms = 0
-        """What was published until then may have gone to consumers before the broker's start."""
+        """Messages published up to this time may have gone to consumers before the broker
+        started.
+        """
         self.contested = False
-        """Whether others may have had deliveries. The reader of this flag resets it."""
+        """Whether other consumers may have had deliveries. Whoever acts on this flag resets it."""
         self.skew_ms = 0
         """How far the broker's clock is ahead."""
         self.sees_others = False
@@ -54,16 +57,18 @@ class QueueEvidence:
         self.exact = False
         """Whether the broker's counts of waiting messages are exact."""
         self.max_tries: int | None = None
-        """The answer to `ask_max_tries`, unless a consumer has started since."""
+        """The limit that `ask_max_tries` has fetched, or None if a consumer has started since."""
         self.unanswered = 0
-        """Consumers since the last known one that the broker may have started."""
+        """How many attempts to start a consumer got no answer since the last successful one. The
+        broker may have started those consumers.
+        """
         self._most = 0
-        """The most switches that are explained."""
+        """The highest switch count that is already accounted for. More means another consumer."""
         self._had_others = False
         self._consumer: ConsumerDeliveries | None = None
 
     def follow(self, consumer: ConsumerDeliveries) -> None:
-        """The receiver has a new consumer, which has started."""
+        """Update the evidence from a consumer of this receiver that has just started."""
         last, self._consumer = self._consumer, consumer
         switches, former = consumer.switches, self._most
         if last is not None and last.consumed_ms != consumer.consumed_ms:
@@ -80,12 +85,15 @@ class QueueEvidence:
             self.switches_before, self.untouched = switches or 0, not switches
             self.since_ms, self.consumed_ms = now_ms(), consumer.consumed_ms
         elif self._had_others or (switches or 0) > former:
-            # A broker that has restarted counts from 0, and has forgotten the others.
+            # We remember `_had_others` ourselves, because a restarted broker counts from 0 and has
+            # forgotten the other consumers.
             self.contested = True
 
     @property
     def switches(self) -> int | None:
-        """The queue's switches now, if this receiver is alone; None: the broker counts none."""
+        """The queue's current switch count if this receiver is alone, or None if the broker counts
+        none.
+        """
         if self._consumer is None or not self.sees_others:
             return None
         return min(self._most - (not self._consumer.had_delivery), _MOST_SWITCHES)
@@ -103,13 +111,17 @@ class QueueEvidence:
                 self.max_tries = max(_number(row, "max_tries"), 0) or limits.MAX_TRIES
 
     async def has_other_consumers(self) -> bool:
-        """Ask the broker. False without an answer, and on a cluster, whose counts are not exact."""
+        """Ask the broker whether the queue has other consumers. Return False without an answer, and
+        on a cluster, whose counts are not exact.
+        """
         if (consumer := self._live_consumer()) is None or not self.exact:
             return False
         return _number(await _queue_row(consumer.connection, self.queue), "consumers") > 1
 
     async def look(self) -> QueueLook | None:
-        """Ask the broker; None without a connection. A refusal says that nothing is known."""
+        """Ask the broker about the queue, or return None without a connection. If the broker
+        refuses, the result says neither that the queue is empty nor that it expires.
+        """
         if (consumer := self._live_consumer()) is None:
             return None
         row = await _queue_row(consumer.connection, self.queue)
@@ -118,7 +130,8 @@ class QueueEvidence:
         empty = row.get("messages_ready") == 0 == row.get("messages_unacked")
         if self.sees_others:
             switches = _number(row, "switches")
-            # This consumer's first delivery may still be on its way.
+            # Our consumer's first delivery may be on its way, and explains one switch. It can't be
+            # if the queue is empty.
             others = switches > self._most - (empty and not consumer.had_delivery)
             self._most = max(switches, self._most)
         else:

@@ -1,8 +1,9 @@
 """Gives each of a client's subscriptions of one queue the messages of its own binding.
 
 The broker shares a queue's messages among its consumers, whatever binding brought them. So while
-several subscriptions of one queue are being read, a delivery goes to the one whose binding fits its
-route best, whichever consumer it arrived on. A delivery that fits none stays where it came.
+several subscriptions of one queue are being read, a delivery goes to the subscription whose binding
+best fits its route, whichever consumer it arrived on. A delivery that fits no binding stays with
+the subscription on which it arrived.
 
 A delivery is settled, renewed and counted as credit on the consumer that it came on. That consumer
 therefore outlives its subscription, without credit, until the others have settled what it brought.
@@ -25,8 +26,9 @@ from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery, Consu
 _log = get_logger("client")
 
 _HUNG_DELAY: Final = 5.0
-"""Seconds until a message for a hung subscription is delivered again, perhaps to another client.
-Without a delay it would come back at once on the same consumer."""
+"""Seconds until a message for a hung subscription is redelivered, perhaps to another client.
+Without a delay the message would come back at once on the same consumer.
+"""
 
 
 class SubscribedRoute(NamedTuple):
@@ -36,8 +38,12 @@ class SubscribedRoute(NamedTuple):
     routing_key: str
 
     def fit(self, delivery: BrokerDelivery) -> int:
-        """How well a delivery fits; 0: it came through another exchange. A client doesn't know an
-        exchange's type, so a key that doesn't match may still be this binding's: a fanout's."""
+        """Rate how well a delivery fits this binding, from 0 (another exchange) to 3 (the same
+        key).
+
+        A key that doesn't match still rates 1. The client doesn't know the exchange's type, and a
+        fanout exchange ignores keys.
+        """
         exchange, key = delivery.route
         if exchange != self.exchange:
             return 0
@@ -52,11 +58,15 @@ class Siblings:
 
     reading: list[SiblingSubscription] = field(default_factory=list)
     closing: list[SiblingSubscription] = field(default_factory=list)
-    """Subscriptions that read no more, and whose consumers may still have others' deliveries."""
+    """Subscriptions that are closing. Their consumers may still have deliveries that siblings
+    hold.
+    """
     orphans: list[ConsumerDeliveries] = field(default_factory=list)
-    """Consumers of closed subscriptions, with deliveries that others have not settled."""
+    """Consumers of closed subscriptions, with deliveries that siblings have not settled yet."""
     ended: dict[SubscribedRoute, None] = field(default_factory=dict)
-    """The bindings of subscriptions that were read and have ended, until a warning names them."""
+    """The bindings of subscriptions that have ended. Each stays here until a warning has
+    named it.
+    """
 
 
 class SiblingSubscription(QueueSubscription):
@@ -78,20 +88,26 @@ class SiblingSubscription(QueueSubscription):
         self._siblings = siblings
         self._withdrawn = False
         self._stops_alone = False
-        """Whether the broker will requeue all its deliveries, so that no sibling may take one."""
+        """Whether this subscription is stopping as the last one. The broker then requeues all its
+        deliveries, so no sibling may take one.
+        """
         self._lent = 0
-        """Messages that arrived on this subscription's consumers and are held by withdrawn
+        """How many messages arrived on this subscription's consumers, and are held by withdrawn
         siblings.
         """
 
     def start(self) -> None:
-        """Begin to consume, and take over what waits for this subscription in the others."""
+        """Begin to consume, and take over the siblings' buffered deliveries that fit this
+        binding.
+        """
         self._siblings.reading.append(self)
         self._redistribute()
         super().start()
 
     def withdraw(self) -> None:
-        """Leave this subscription's waiting and future deliveries to those that still read."""
+        """Pass this subscription's buffered and future deliveries to the siblings that still
+        read.
+        """
         if self._withdrawn:
             return
         self._withdrawn = True
@@ -121,7 +137,8 @@ class SiblingSubscription(QueueSubscription):
     def _delivered(self, delivery: BrokerDelivery) -> None:
         if self._stops_alone:
             return
-        # `max` takes the first of equals, so subscriptions of one binding share as the broker does.
+        # `max` returns the first of equal items, which is `self`. So subscriptions with the same
+        # binding share messages as the broker has distributed them.
         reader = max(
             [self, *self._siblings.reading],
             key=lambda each: (not each._withdrawn, each._route.fit(delivery), not each._suspended),
@@ -155,18 +172,21 @@ class SiblingSubscription(QueueSubscription):
         return [*siblings.orphans, *(each for reader in readers for each in reader._consumers)]
 
     def settled(self, connection: BrokerConnection) -> bool:
-        """Whether its deliveries are settled and confirmed, and those of closed siblings."""
+        """Return whether this subscription's deliveries on `connection`, and those of closed
+        siblings, are settled and confirmed.
+        """
         orphans = self._siblings.orphans
         held = any(each.held for each in orphans if each.connection is connection)
         return not held and super().settled(connection)
 
     async def stop(self, limit: float) -> None:
-        """Requeue this subscription's unsettled messages, and leave the others' with them."""
+        """Requeue this subscription's unsettled messages, but not those that siblings hold."""
         if self in self._siblings.reading:
             self._siblings.reading.remove(self)
             if not self._withdrawn:
                 self._siblings.ended[self._route] = None
-        # A sibling can hold a delivery before its own consumer has started.
+        # Having no consumer doesn't mean that a sibling holds nothing: it can get a delivery before
+        # its own consumer has started.
         self._stops_alone = not self._siblings.reading and all(
             consumer in self._consumers for consumer in self._all_consumers()
         )
@@ -180,7 +200,9 @@ class SiblingSubscription(QueueSubscription):
         await super().stop(limit)
 
     def _requeue_unread(self) -> None:
-        """Also those of a sibling that has closed before their consumer's start was noted."""
+        """Requeue the deliveries that no open subscription holds. That includes deliveries for a
+        sibling which closed before their consumer's start was recorded.
+        """
         readers = *self._siblings.reading, *self._siblings.closing
         for consumer in self._all_consumers():
             for delivery in list(consumer.held.values()):

@@ -1,8 +1,9 @@
 """What a receiver accepts: from which senders, by which routes, and how large.
 
-A signature proves who sent a batch and by which route, but the broker chooses the queue that it
-comes from, and any client of the CA can seal for any other. So a receiver states what it expects.
-Senders and routes are checked on the signed header, before anything is decrypted or fetched.
+A signature proves who sent a batch and by which route. But the broker chooses which queue delivers
+the batch, and any client of the CA can seal a batch for any other. So a receiver states what it
+expects. Senders and routes are checked on the signed header, before anything is decrypted or
+fetched.
 """
 
 from __future__ import annotations
@@ -21,20 +22,24 @@ from ciphermq.protocol.body import Messages
 from ciphermq.protocol.envelope import Header
 
 Routes: TypeAlias = str | Iterable[str | tuple[str, str]]
-"""Each is ``"QUEUE"``, ``"queue:QUEUE"``, ``"exchange:NAME"``, ``"exchange:NAME:KEY"`` or
-``(NAME, KEY)``. In a name, ``*`` stands for any characters; a key is a topic pattern."""
+"""Accepted routes. Each is ``"QUEUE"``, ``"queue:QUEUE"``, ``"exchange:NAME"``,
+``"exchange:NAME:KEY"`` or ``(NAME, KEY)``. In a name, ``*`` stands for any characters; a key is a
+topic pattern.
+"""
 
 Senders: TypeAlias = str | Iterable[str]
-"""Each is a client, a group whose members count, or a pattern of clients with ``*``."""
+"""Accepted senders. Each is a client, a group whose members count, or a pattern with ``*``."""
 
 _ANY_KEY: Final = "#"
 _PLAIN_QUEUE: Final = re.compile(r"[^\s:,#]+")
-"""With other characters, a mistyped exchange or a list is likelier than a queue."""
+"""A queue name that needs no `queue:` prefix. A route with other characters is more likely a
+mistyped exchange or a list.
+"""
 
 
 class _AcceptedRoute(NamedTuple):
     exchange: str
-    """Empty: the default exchange."""
+    """A pattern of exchange names, or empty for the default exchange."""
     key: str
     """A pattern of queues for the default exchange, otherwise a topic pattern."""
 
@@ -50,7 +55,7 @@ class _AcceptedRoute(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Acceptance:
-    """The limits of one receiver. None: there is no such limit."""
+    """The routes, senders and size that one receiver accepts. None means no restriction."""
 
     routes: tuple[_AcceptedRoute, ...] | None = None
     clients: tuple[str, ...] | None = None
@@ -62,7 +67,7 @@ class Acceptance:
     def of(cls, routes: Routes | None, senders: Senders | None, max_size: int | None) -> Acceptance:
         """Check the arguments of `Client.receiver`; raise `UsageError` for a mistake in them.
 
-        A mistake must stop the program here. Later it would dead-letter the whole queue.
+        A mistake must stop the program here, because later it would dead-letter the whole queue.
         """
         if max_size is not None and (type(max_size) not in (int, float) or not max_size >= 0):
             raise UsageError(f"max_size is a number of bytes, not {max_size!r}")
@@ -86,11 +91,13 @@ class Acceptance:
             )
 
     def accepts_client(self, sender: str) -> bool:
-        """Whether `sender` is accepted, whatever groups it is in."""
+        """Return whether `sender` is accepted by name or pattern, without looking at groups."""
         return self.clients is None or any(patterns.matches(each, sender) for each in self.clients)
 
     def too_large(self, messages: Messages) -> Bitmap:
-        """The messages over `max_size`. A large payload counts with the size in its manifest."""
+        """Return the messages over `max_size`. A large payload counts with the size in its
+        manifest.
+        """
         most = self.max_size
         if most is None:
             return 0
@@ -105,7 +112,9 @@ EVERYTHING: Final = Acceptance()
 
 
 def named_queues(header: Header) -> tuple[str, ...]:
-    """The queues that a batch's signed route names. A route through an exchange names none."""
+    """Return the queues that a batch's signed route names. A route through an exchange names
+    none.
+    """
     if header.exchange:
         return ()
     if header.routing_key:
@@ -114,7 +123,7 @@ def named_queues(header: Header) -> tuple[str, ...]:
 
 
 def describe_route(header: Header) -> str:
-    """A batch's signed route, in the form that `routes=` takes."""
+    """Return a batch's signed route, in the form that `routes=` takes."""
     if header.exchange:
         return f"exchange:{header.exchange}:{header.routing_key}"
     return ", ".join(f"queue:{queue}" for queue in named_queues(header))

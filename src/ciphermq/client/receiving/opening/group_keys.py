@@ -6,8 +6,9 @@ If the batch's key is not among them, the sender has invented it, or the owner's
 deleted it. In all other cases the batch is requeued with a delay: another member may have the key,
 or this one will get it with the next record.
 
-In the group's own queue that counts no delivery attempt. In any other queue it does, and the batch
-ends in the dead letters: any client can make a group with any member, and withhold the key.
+In the group's own queue, such a requeue counts no delivery attempt. In any other queue it counts,
+so the batch finally becomes a dead letter. The reason is that any client can create a group with
+any member, and then withhold the key.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from ciphermq.protocol.envelope import Header, ReceiverRef
 GROUP_RECORD_FRESH: Final = 1.0  # limit
 """How long a member that lacks a group's key waits before it fetches the record again.
 
-This is also the message's first requeue delay, which doubles each further time.
+This is also the message's first requeue delay, which doubles with each redelivery.
 """
 
 
@@ -62,10 +63,10 @@ class Addressee(NamedTuple):
 
 
 class Postponed(NamedTuple):
-    """A batch can't be opened now, and must be requeued."""
+    """The result for a batch that can't be opened now, and must be requeued."""
 
     counted: bool
-    """Whether that counts as a delivery attempt."""
+    """Whether the requeue counts as a delivery attempt."""
 
 
 class _Membership(NamedTuple):
@@ -73,23 +74,26 @@ class _Membership(NamedTuple):
 
     member: bool
     made_ms: int = 0
-    """When the record was made; 0: this client could not get all keys from it."""
+    """When the record was made, or 0 if the record can't prove that a key is invented, as when this
+    client could not get all of its keys.
+    """
     answered: bool = True
-    """False: the broker could not be asked, or this machine's disk has failed. Neither is the
-    fault of the group's owner."""
+    """False if the broker could not be asked, or this machine's disk has failed. Neither is the
+    fault of the group's owner.
+    """
     fault: str | None = None
     """Why the record could not be fetched, verified or opened."""
 
 
 class GroupKeys:
-    """The open keys of one client's groups."""
+    """Fetches and caches the decrypted keys of one client's groups."""
 
     def __init__(self, context: ClientContext) -> None:
         self._context = context
         self._keyrings: dict[str, Keyring] = {}
         self._newest = FetchCache(self._fetch, GROUP_RECORD_FRESH, limits.MAX_GROUPS)
         self._logged: set[str] = set()
-        """Groups for which it was logged that a key is missing."""
+        """The groups for which a missing key has been logged."""
         self.opened: set[str] = set()
         """The groups whose last fetched record has given this client their keys."""
         self._faults: dict[str, str] = {}
@@ -103,9 +107,10 @@ class GroupKeys:
         return (await self._newest.fetch(group)).fault
 
     def addressee(self, receivers: Sequence[ReceiverRef]) -> Addressee | None:
-        """Choose among a batch's receivers the one whose key this client already has.
+        """Choose the receiver of a batch, this client or a group, whose key this client already
+        has.
 
-        None: `find` may know.
+        Returns None if no group's cached keys fit. `find` may still succeed then.
         """
         identity = self._context.identity
         groups = _groups(receivers)
@@ -119,10 +124,11 @@ class GroupKeys:
         return None
 
     async def find(self, header: Header, queue: str) -> Addressee | Postponed:
-        """Choose the addressee of a genuine batch from `queue`, by the groups' newest records.
+        """Fetch the groups' newest records, and choose the addressee of a verified batch from
+        `queue`.
 
-        Raises `NotForThisReceiver` when this client is in none of the groups, unless it is the
-        group's own queue; `UnknownKey` when the sender has invented the key; `TokenAway`.
+        Raises `NotForThisReceiver` if this client is in none of the groups and `queue` is not a
+        group's own queue, `UnknownKey` if the sender has invented the key, or `TokenAway`.
         """
         names = [ref.client for ref in _groups(header.receivers)]
         invented = []
@@ -164,7 +170,7 @@ class GroupKeys:
         membership = await self._read_record(group)
         logged = self._faults.pop(group, None)
         if (fault := membership.fault) is not None:
-            if len(self._faults) < limits.MAX_GROUPS:  # senders choose these names
+            if len(self._faults) < limits.MAX_GROUPS:  # bounded, since senders choose these names
                 self._faults[group] = fault
             if fault != logged:
                 _log.warning("a group's keys are unavailable", group=group, reason=fault)
@@ -186,11 +192,13 @@ class GroupKeys:
                 return _Membership(True)
             opener = await self._opener(member.secret.key_id, record.not_before_ms)
             keys = await in_thread(open_keys, record, identity.name, member.secret, opener)
-            # A former key that FIPS 140 mode excludes is not missing from the record.
+            # FIPS 140 mode may forbid a former key. We can't use such a key, but must not conclude
+            # that a sender has invented it.
             usable = [key for key in keys if fips.allows(key.suite)]
             keyring = await in_thread(_keyring, usable)
         except UnknownReceiver:
-            # A broker that has lost the record will get it again from the group's owner.
+            # The broker may have lost the record, and will then get it again from the group's
+            # owner. So if we know the group, we assume that we are still a member.
             return _Membership(await in_thread(identity.trust.known, group) is not None)
         except CipherMQError as error:
             if isinstance(error, ReceiverFault) and not isinstance(error, KeyMissing):
@@ -198,14 +206,15 @@ class GroupKeys:
             unknown = isinstance(error, TransportError | Refused | IdentityError | StoreError)
             return _Membership(True, answered=not unknown, fault=str(error))
         self._keyrings[group] = keyring
-        # A date in the future doesn't show that the record is newer than a batch.
+        # The record proves a key invented only if we can use all its keys, and its date is not in
+        # the future. A future date doesn't show that the record is newer than a batch.
         is_proof = len(usable) == len(keys) and record.not_before_ms <= now_ms() + _CLOCKS_MS
         return _Membership(True, record.not_before_ms if is_proof else 0)
 
     async def _opener(self, key_id: bytes, made_ms: int) -> Opener:
         keys = self._context.identity.keys
         if key_id not in keys.keyring:
-            # Another process may have made that key, or the clocks were ahead.
+            # Another process may have made that key, or it was made while the clocks were ahead.
             await in_thread(keys.look_ahead, key_id, made_ms)
         return keys.keyring.find(key_id)
 

@@ -14,13 +14,14 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.envelope import Header
 
 _MEMBERS_CACHED: Final = 10.0
-"""Seconds for which a group's members are not fetched again: a removed member's messages are
-accepted for so long after an honest broker has the new record."""
+"""How many seconds a group's members are cached. A removed member's messages are still accepted for
+this long after an honest broker has the new record.
+"""
 
 _MAX_WARNINGS: Final = 1000
-"""Maximum number of routes that one client warns of.
+"""The most routes that one client warns of.
 
-Senders choose routes, and must not fill its memory.
+Senders choose the routes, and must not be able to fill the client's memory.
 """
 
 _log = get_logger("client")
@@ -37,8 +38,8 @@ class SenderGate:
         self._warned: set[tuple[str, str]] = set()
 
     async def admits(self, header: Header, queue: str, acceptance: Acceptance) -> bool:
-        """Whether the batch from `queue` is accepted. False: a group's record is unavailable, so
-        the batch must be requeued.
+        """Return True if the batch from `queue` is accepted, or False if it must be requeued
+        because a group's record is unavailable.
 
         Raises:
             RouteNotAllowed, SenderNotAllowed: The batch is refused.
@@ -56,7 +57,8 @@ class SenderGate:
     async def _is_member(self, sender: str, groups: tuple[str, ...]) -> bool:
         if any(sender in (self._members.get(group) or ()) for group in groups):
             return True
-        # Only a fresh record refuses a sender, who may have been added a moment ago.
+        # The sender may have been added a moment ago, so fetch the records again before refusing
+        # it.
         for group in groups:
             if sender in await self._members.fetch(group):
                 return True
@@ -87,7 +89,7 @@ class SenderGate:
     def _warn_of_detour(self, header: Header, queue: str) -> None:
         """Warn once of a direct route that doesn't name `queue`.
 
-        The broker may have moved the batch, to have the handler of another queue act on it.
+        A hostile broker may have moved the batch, so that another queue's handler acts on it.
         """
         named = named_queues(header)
         if not named or queue in named or queue.removeprefix(ids.DEAD_PREFIX) in named:

@@ -1,11 +1,12 @@
 """Opens delivered batches, and decides what happens when that fails.
 
 A faulty batch is dead-lettered with the reason, and the next one is opened. A fault of this machine
-(its clock, its CRL, a missing key) would dead-letter everything, so it is raised, and the queue
-stays as it is. A token that is unavailable comes back by itself: `Subscription` waits for it. A
+(its clock, its CRL, a missing key) would dead-letter everything, so it is raised instead, and the
+queue stays as it is. If a hardware token is unavailable, `Subscription` waits for its return. A
 batch is requeued while a group's record or key that it needs is unavailable.
 
-The broker gets only the code of a refusal. Its text may quote what is sealed, and is logged here.
+The broker gets only the error code of a refusal. The error's text may quote sealed content, so it
+is only logged here.
 """
 
 from __future__ import annotations
@@ -55,21 +56,21 @@ from ciphermq.protocol.topology import DeadInfo
 from ciphermq.protocol.v1_format import is_v1
 
 TOKEN_SESSION_KEYS: Final = 64  # limit
-"""Session keys that a client with a token caches in memory for redeliveries.
+"""How many session keys a client with a hardware token caches in memory for redeliveries.
 
-Each one more is a secret outside the token.
+The number is small because each cached key is a secret outside the token.
 """
 
 TOKEN_SESSION_KEY_LIFETIME: Final = 120.0  # limit
 """How long session keys are cached.
 
-A redelivery after a lost connection or a nack comes within `NACK_BACKOFF_MAX`.
+This covers a redelivery after a lost connection or a nack, which comes within `NACK_BACKOFF_MAX`.
 """
 
 GROUP_KEY_PAUSE: Final = 10.0  # limit
 """The longest requeue delay of a batch that waits for a group's key.
 
-A sender that invents keys costs the members little.
+With this delay, a sender that invents keys causes the members little work.
 """
 
 _TOKEN_FAILURE_LASTS: Final = 5 * limits.TOKEN_POLL
@@ -87,22 +88,25 @@ class Unsealer:
         self._gate = SenderGate(context)
         self._session_keys = SessionKeys(TOKEN_SESSION_KEYS, TOKEN_SESSION_KEY_LIFETIME)
         self.refused = 0
-        """Messages that were dead-lettered because their batch was not valid."""
+        """How many messages were dead-lettered because their batch was not valid."""
         self.token_answers = 0
         """How often a token has opened a session key."""
         self._token_failure = (0.0, "")
-        """When and why a token has failed, unless it has opened a session key since."""
+        """The time and the reason of the token's last failure. Cleared when the token opens a
+        session key.
+        """
 
     def recent_token_failure(self) -> str:
         """Return the error of a token for which a batch is waiting, or an empty string."""
         failed_at, reason = self._token_failure
-        # A waiting batch is tried again after each `TOKEN_POLL`, unless it has been requeued.
+        # A waiting batch retries the token after each `TOKEN_POLL`. So an older failure means that
+        # the batch has been requeued, and no longer counts.
         return reason if clock.source.monotonic() - failed_at < _TOKEN_FAILURE_LASTS else ""
 
     async def open(
         self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance = EVERYTHING
     ) -> UnsealedBatch | None:
-        """The messages of a delivery; None when the batch has been refused or requeued.
+        """Verify and decrypt a delivery. Return None if the batch has been refused or requeued.
 
         Raises a `ReceiverFault` when this machine can't check or open it now.
         """
@@ -187,7 +191,8 @@ class Unsealer:
     ) -> OpenedBatch | Postponed:
         """Open the batch; try again if a newer key or CRL is available.
 
-        No `acceptance`: it is a chunk, which must be from the sender of its accepted message.
+        `acceptance` is None for a chunk, which must instead have the sender of its accepted
+        message.
         """
         try:
             return await self._open(delivery, queue, acceptance)
@@ -214,9 +219,10 @@ class Unsealer:
     ) -> OpenedBatch | Postponed:
         """Open the batch, or find out why a key is missing.
 
-        If this machine has the key of its newest record and has lost no former one, it has every
-        key that an honest sender could use. Then the sender invented the key, and must not be able
-        to stop this receiver. So the batch is requeued while the broker can't be asked.
+        Suppose that this machine has the key of its newest record, and has lost no former key. Then
+        it has every key that an honest sender could use, so the sender has invented the key. Such a
+        sender must not be able to stop this receiver. For the same reason the batch is requeued,
+        without an error, while the broker can't be asked for the record.
         """
         try:
             return await self._open(delivery, queue, acceptance)
@@ -240,7 +246,8 @@ class Unsealer:
     ) -> OpenedBatch | Postponed:
         session_keys = self._session_keys
         addressee = self.groups.addressee(delivery.receivers)
-        # Verified first: only a genuine batch makes this client ask for a group's record.
+        # Verify the signature first, so that a forged batch can't make this client fetch a group's
+        # record.
         name = addressee.name if addressee else _first_group(delivery)
         verified = self._verify(delivery, name)
         if acceptance is not None and not await self._gate.admits(
@@ -256,8 +263,9 @@ class Unsealer:
         keyring = addressee.keyring
         if not verified.blocks(keyring):
             return verified.open(verified.unwrap(keyring))
-        # A token is slow: its answers are cached for redeliveries, and it must not block the event
-        # loop. One lookup only: if the key expired between two, this thread would call the token.
+        # A token is slow, so it runs in a thread and its answers are cached for redeliveries. We
+        # look in the cache only once: if the key expired between two lookups, the event loop itself
+        # would call the token.
         if (known := verified.known(session_keys)) is not None:
             return verified.open(known)
         try:
@@ -281,9 +289,10 @@ class Unsealer:
         )
 
     def _postdated_ms(self, delivery: BrokerDelivery) -> int:
-        """When the broker accepted a batch, if its clock was ahead then and is right now; else 0.
+        """Return when the broker accepted a batch, if its clock was ahead then and is right now.
+        Otherwise return 0.
 
-        Such a batch would otherwise stop its queue until that date.
+        Such a batch is dated in the future, and would otherwise block its queue until that date.
         """
         published_ms = delivery.frame.published_ms
         broker_clock = self._context.connection.broker_clock
@@ -311,8 +320,11 @@ class Unsealer:
 
 
 def _receiver(opened: OpenedBatch, queue: str) -> str:
-    """Whose copy this is. A batch for a client and its group comes through both their inboxes, and
-    the client opens each copy with its own key."""
+    """Return the receiver, this client or a group, for which this copy of the batch was meant.
+
+    A batch for a client and its group arrives in both their inbox queues, and the client opens each
+    copy with its own key. So the queue decides.
+    """
     header, inbox = opened.header, queue.removeprefix(ids.DEAD_PREFIX)
     if inbox == opened.receiver or header.exchange or header.routing_key:
         return opened.receiver
