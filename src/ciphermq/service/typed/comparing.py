@@ -1,7 +1,8 @@
 """Decides whether a value has arrived as it was sent.
 
-`==` is not enough: a class can leave fields out of it, or have none. It is also too much. A value
-may take on its field's type, or JSON's type under `Any`, if it then has the same JSON.
+`==` is too weak for this, because a class can leave fields out of `==`, or not define it. `==` is
+also too strict: a value may be converted to its field's type, or to a JSON type under `Any`, as
+long as its JSON stays the same.
 """
 
 from __future__ import annotations
@@ -31,15 +32,16 @@ _COLLECTIONS: Final = (list, tuple, deque, AbstractSet)
 def difference(
     sent: Any, got: Any, shape: TypeShape, write: Callable[[Any], bytes] | None = None
 ) -> Misfit | None:
-    """How `got` differs from `sent`, if it does. The answer has nothing of their content.
+    """Return how `got` differs from `sent`, or None if it doesn't. The result quotes neither value.
 
-    `write` makes a part's JSON. Without it, no class may change, and `Any` is not compared.
+    `write` encodes a part as JSON. Without `write`, no part may change its class, and parts of type
+    `Any` are not compared.
     """
     return Comparison(write).of(sent, got, shape)
 
 
 class Comparison:
-    """One walk over both values, which visits each part once."""
+    """Compares a sent value with the value that was read back, visiting each part once."""
 
     __slots__ = ("_doubt", "_has_set", "_in_pydantic", "_write")
 
@@ -50,7 +52,7 @@ class Comparison:
         """A difference that the serialisers or settings of a pydantic class may explain."""
 
     def of(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
-        """The first difference between the two values."""
+        """Return the first difference between the two values."""
         if type(sent) in SCALARS and type(got) in SCALARS and sent == got:
             return None
         if (shape := shape.bare).kind is Kind.UNION:
@@ -118,7 +120,8 @@ class Comparison:
             found = self._of_field(before, after, part, record, field.name)
             if found is None and self._doubt is earlier:
                 continue
-            # A field that its class excludes is meant to stay with the sender.
+            # Ignore a difference in a field that its class excludes, since that field is not meant
+            # to be sent.
             if records.is_incidental(record.cls, field.name) or (
                 record.is_pydantic_class and _is_excluded(part.metadata[-1], before)
             ):
@@ -140,7 +143,8 @@ class Comparison:
             return self._first(sent.values(), (got[key] for key in sent), parts)
         if len(sent) != len(got):
             return _changed()
-        # JSON's keys are text, so a number is spelt differently as a key.
+        # JSON's keys are always text, so a number is spelt differently as a key than as a value. We
+        # therefore compare the keys by writing them as keys.
         is_same = keys.bare.kind is not Kind.UNION and self._has_same_json(
             *(dict(zip(each, range(len(each)), strict=True)) for each in (sent, got))
         )
@@ -203,12 +207,16 @@ class Comparison:
         return None
 
     def _sort_key(self, value: Any) -> bytes:
-        """Pairs the items of sets. An item may have sets too, whose order says nothing."""
+        """Return a sort key by which the items of two sets are paired up. The key ignores order,
+        because an item may itself contain sets.
+        """
         return _unordered(json.loads(self._json(value) or b"null")).encode()
 
 
 def _member(union: TypeShape, sent: Any, got: Any) -> TypeShape | None:
-    """The shape to compare by. None if a value of one member has arrived as another member."""
+    """Return the union's member by which to compare the values, or None if a value of one member
+    has arrived as another member.
+    """
     members = [it.bare for it in union.members if it.bare.cls is not NoneType]
     if anything := [each for each in members if each.kind is Kind.ANY]:
         return anything[0]
@@ -219,7 +227,8 @@ def _member(union: TypeShape, sent: Any, got: Any) -> TypeShape | None:
         return None if own and not _is_equal(sent, got) else _UNKNOWN
     if len(both) == 1 or not isinstance(got, (Mapping, *_COLLECTIONS)):
         return both[0]
-    # To try each member in turn would take exponential time in a recursive type.
+    # Several container members fit. Trying each in turn would take exponential time in a recursive
+    # type, so we merge them into one container of unions.
     is_mapping = isinstance(got, Mapping)
     keys = [each.parts[0] for each in both if each.kind is Kind.MAPPING]
     values = [it for each in both for it in each.parts[each.kind is Kind.MAPPING :]]
@@ -233,7 +242,9 @@ def _union_of(shapes: list[TypeShape]) -> TypeShape:
 
 
 def _is_same_plain(sent: Any, got: Any) -> bool:
-    """A short cut for the usual content of `Any`."""
+    """Return whether both are equal dicts or lists. This is a fast path for the usual content of
+    `Any`.
+    """
     try:
         return type(got) in (dict, list) and (sent == got) is True
     except ValueError:  # an array's `==` gives an array
@@ -241,7 +252,7 @@ def _is_same_plain(sent: Any, got: Any) -> bool:
 
 
 def _unordered(value: object) -> str:
-    """Decoded JSON without the order of its arrays and objects."""
+    """Return a canonical text for decoded JSON, which ignores the order of arrays and objects."""
     if isinstance(value, dict):
         return "{" + ",".join(sorted(f"{key!r}:{_unordered(value[key])}" for key in value)) + "}"
     if isinstance(value, list):
@@ -251,7 +262,8 @@ def _unordered(value: object) -> str:
 
 def _is_equal(sent: Any, got: Any) -> bool:
     if isinstance(sent, datetime) and isinstance(got, datetime) and sent.tzinfo and got.tzinfo:
-        # In the hour that a time zone repeats, `==` is false for the same instant in another zone.
+        # Compare the instants by hand. In the hour that repeats when clocks go back, `==` is false
+        # for the same instant in another time zone.
         return sent.replace(tzinfo=None) - got.replace(tzinfo=None) == (
             (sent.utcoffset() or _ZERO) - (got.utcoffset() or _ZERO)
         )
@@ -260,13 +272,14 @@ def _is_equal(sent: Any, got: Any) -> bool:
     has_equality = any("__eq__" in vars(each) for each in type(sent).__mro__[:-1])
     if not has_equality and hasattr(sent, "__dict__") and not isinstance(sent, Enum):
         return difference(vars(sent), vars(got), _UNKNOWN) is None
-    # NaN is unequal to itself, and an array's `==` gives an array.
+    # `==` gives no useful answer for NaN, which is unequal to itself, or for an array, where it
+    # returns an array. Compare those by `repr`.
     has_no_answer = answer is not False or sent != sent
     return has_no_answer and repr(sent) == repr(got)
 
 
 def may_hold(member: TypeShape, value: object) -> bool:
-    """Whether this member of a union could be the value's type."""
+    """Return whether this member of a union could be the value's type."""
     if member.cls is None:
         return False
     if member.kind is Kind.VALUE:
@@ -279,7 +292,9 @@ def _is_excluded(info: Any, value: object) -> bool:
 
 
 def _origin(cls: type) -> type:
-    """pydantic makes `Box[int]` a class of its own, whose values equal those of `Box`."""
+    """Return the generic class behind a pydantic class such as `Box[int]`, or else `cls`. pydantic
+    makes `Box[int]` a separate class, but its values equal those of `Box`.
+    """
     return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
 
 

@@ -1,7 +1,7 @@
 """Makes a handler's argument from a payload, as the handler's annotation asks.
 
-`send` writes text and bytes as they are, and marks everything else as JSON. So where an annotation
-takes both, the message's content type says which of the two to try first.
+`send` writes text and bytes as they are, and marks everything else as JSON. So if an annotation
+accepts both raw and JSON payloads, the message's content type says which to try first.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ _log = get_logger("client")
 
 
 def decoder_for(annotation: Any) -> Decoder:
-    """The function that makes a handler's argument. Give its errors to `describe_invalid`.
+    """Return the function that decodes a handler's argument from a message. To log that function's
+    errors, pass them to `describe_invalid`.
 
     Raises `UsageError` for a type that no payload could fit.
     """
@@ -62,9 +63,10 @@ def decoder_for(annotation: Any) -> Decoder:
 
 
 def describe_invalid(error: Exception) -> dict[str, str]:
-    """The log's fields for a decoder's error: `expected`, `problem`, and `field` if it has one.
+    """Return the log's fields for a decoder's error: `expected`, `problem`, and `field` if known.
 
-    They have only names from the handler's own code. The error's traceback may quote the payload.
+    The fields quote only names from the handler's own code. The error's traceback may quote the
+    payload.
     """
     if not isinstance(error, Misfit):
         return {"problem": type(error).__name__}
@@ -79,10 +81,12 @@ def _decoder(shape: TypeShape) -> Decoder:
         return lambda message: message.text if shape.cls is str else message.payload
     read_raw = _raw_reader(shape)
     if read_raw is not None and shape.bare.kind is Kind.UNION and _is_plain(shape):
-        # `send` never writes text as JSON, so in JSON the other members come first.
+        # `send` never writes plain text as JSON. So when reading JSON, try the other members before
+        # `str`.
         members = sorted(shape.members, key=lambda each: each.bare.cls is str)
         shape = TypeShape(shape.annotation, Kind.UNION, parts=members)
-    if not reads_laxly(shape):  # 2.0.0b3 took the others
+    # Release 2.0.0b3 accepted the annotations that are read laxly, so we must not refuse those.
+    if not reads_laxly(shape):
         for part in _inner_shapes(shape):
             _check_text_unions(part, set())
     read_json = reader_for(shape)
@@ -102,12 +106,12 @@ def _decoder(shape: TypeShape) -> Decoder:
 
 
 def _is_plain(union: TypeShape) -> bool:
-    """Whether it says nothing beside its members."""
+    """Return whether a union has no `Annotated` metadata, such as a discriminator."""
     return not any(each.metadata for each in union.walk() if each.bare.kind is Kind.UNION)
 
 
 def _inner_shapes(shape: TypeShape) -> list[TypeShape]:
-    """The parts that are not a class's own fields, so that `send` doesn't know their types."""
+    """Return the shape's parts that are not fields of a class. `send` can't know their types."""
     found: list[TypeShape] = []
     for member in (each.bare for each in shape.members):
         if member.kind is Kind.RECORD:
@@ -118,7 +122,9 @@ def _inner_shapes(shape: TypeShape) -> list[TypeShape]:
 
 
 def _check_text_unions(shape: TypeShape, seen: set[TypeShape]) -> None:
-    """In `list[UUID | str]`, text that looks like a UUID would arrive as one."""
+    """Raise `TypeError` for a union of `str` with a type that JSON writes as text. In
+    `list[UUID | str]`, for example, text that looks like a UUID would arrive as a UUID.
+    """
     if shape in seen:
         return
     seen.add(shape)
@@ -137,7 +143,7 @@ def _is_written_as_text(shape: TypeShape) -> bool:
 
 
 def _raw_reader(shape: TypeShape) -> Callable[[bytes], Any] | None:
-    """Reads a payload that is the text or the bytes themselves. None if the shape takes neither."""
+    """Return a reader for a payload of raw text or bytes, or None if the shape accepts neither."""
     texts = [each for each in shape.members if _is_text(each.bare)]
     binaries = [each for each in shape.members if _is_subclass(each.bare, BINARY)]
     if texts and binaries:

@@ -15,14 +15,14 @@ _SHALLOW: Final = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw
 
 
 def split(data: bytes) -> Parts:
-    """The members of an object, the items of an array, or None for any other value."""
+    """Return the members of an object, the items of an array, or None for any other value."""
     try:
         found: Any = _SHALLOW.decode(data)
         text: Any = bytes
     except msgspec.ValidationError:
         return None
     except msgspec.DecodeError:
-        # A pydantic model can be set to write these two, which msgspec doesn't parse.
+        # msgspec doesn't parse NaN or Infinity, but a pydantic model can be set to write them.
         if b"NaN" not in data and b"Infinity" not in data:
             raise
         found, text = json.loads(data), lambda part: json.dumps(part).encode()
@@ -32,14 +32,14 @@ def split(data: bytes) -> Parts:
 
 
 def join(parts: Mapping[str, bytes] | list[bytes]) -> bytes:
-    """The reverse of `split`."""
+    """Return the JSON object or array with these parts. This is the reverse of `split`."""
     if isinstance(parts, list):
         return b"[%b]" % b",".join(parts)
     return msgspec.json.encode({key: msgspec.Raw(part) for key, part in parts.items()})
 
 
 def find(parts: Parts, paths: Iterable[Path]) -> bytes | None:
-    """The part at the first of these paths that exists."""
+    """Return the part at the first of these paths that exists."""
     for first, *rest in paths:
         try:
             part: bytes = parts[first]  # type: ignore[index]

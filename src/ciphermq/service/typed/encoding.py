@@ -1,8 +1,8 @@
 """Makes the payload for a value that a service sends, and refuses one that would arrive changed.
 
-The check is to read the JSON as a handler would, and to compare. A list or a dict has no annotation
-to go by, so each object in it is checked as its own class. A value that only doesn't fit its
-annotation is sent with a warning: see `loose_fields`.
+The check reads the JSON as a handler would, and compares the result with the value. A list or a
+dict has no annotation to go by, so each object in it is checked as its own class. A value whose
+only fault is that it doesn't fit its annotation is sent with a warning: see `loose_fields`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class _NotPreserved(Exception):
 
 
 def encode(value: object) -> tuple[Payload, str | None]:
-    """The payload for `value`, and its media type."""
+    """Return the payload for `value`, and its media type."""
     if isinstance(value, str | bytes | bytearray | memoryview):
         return value, None
     name = type(value).__name__
@@ -67,7 +67,9 @@ def encode(value: object) -> tuple[Payload, str | None]:
 
 
 def _check_replacements(value: Any, data: bytes) -> None:
-    """Refuse what is written as `null` or as asterisks, even in a field of type `Any`."""
+    """Refuse NaN, infinity and secrets, which would be written as `null` or as asterisks. This
+    applies even in a field of type `Any`.
+    """
     if b"null" not in data and _MASK not in data:
         return
     if class_shape(value.__class__).is_pydantic_class:
@@ -80,7 +82,8 @@ def _find_replaced(value: Any, *, has_null: bool, has_mask: bool) -> None:
         if has_null and not math.isfinite(value):
             raise _NotPreserved("JSON has no NaN and no infinity")
     elif class_shape(value.__class__).is_pydantic_class:
-        _check_replacements(value, write_part(value))  # it may have its own way to write them
+        # A nested model may have its own settings for NaN and secrets, so check its own JSON.
+        _check_replacements(value, write_part(value))
     elif hasattr(value, "get_secret_value"):
         if has_mask:
             raise _NotPreserved(
@@ -94,12 +97,15 @@ def _find_replaced(value: Any, *, has_null: bool, has_mask: bool) -> None:
 
 
 def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = None) -> None:
-    """Adds the value's loose fields to `loose`. `data`: its JSON, if it is the whole payload."""
+    """Raise `_NotPreserved` if reading the value's JSON back gives another value, and add its loose
+    fields to `loose`. `data` is that JSON if the value is the whole payload.
+    """
     shape = class_shape(value.__class__)
     if shape.kind is Kind.RECORD and hasattr(value, "__orig_class__"):  # made as `Box[Order](...)`
-        with suppress(TypeError):  # an argument has no hash
+        with suppress(TypeError):  # a type argument may be unhashable
             shape = class_shape(value.__orig_class__)
-    # A time or an enum inside a dict arrives as JSON has it.
+    # A time or an enum is checked only if it is the whole payload. Inside a dict it simply arrives
+    # in its JSON form.
     is_named = shape.kind is Kind.RECORD or (data is not None and shape.kind is Kind.VALUE)
     if not is_named or (read := _reader(shape)) is None:
         for part in parts_of(value):
@@ -120,7 +126,9 @@ def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = N
 
 @lru_cache(maxsize=1024)
 def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]], Any] | None:
-    """Makes a value again from its JSON. None if no handler can validate the class."""
+    """Return a function that reads a value back from its JSON, or None if no handler could validate
+    the class.
+    """
     if pydantic_parts.unvalidated_classes(shape):
         return None
     try:
@@ -135,14 +143,15 @@ def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]],
         try:
             return read_whole(data or write_part(value))
         except Misfit as misfit:
-            # pydantic writes by the annotations, so JSON that it can't read may lack something.
+            # Only a non-pydantic record gets a second reading, field by field. pydantic writes
+            # according to the annotations, so JSON that it can't read back may have lost data.
             is_whole = shape.kind is Kind.RECORD and not shape.is_pydantic_class
             if isinstance(misfit, Ambiguous) or not is_whole:
                 raise
             problem = misfit.problem
         known = len(loose)
         got = value
-        with suppress(TypeError):  # pydantic reads the class, and only as a whole
+        with suppress(TypeError):  # only pydantic can read this class, and not field by field
             got = _read_by_fields(value, shape, loose)
         if len(loose) == known:
             loose.append(LooseField(shape, "", problem))
@@ -153,7 +162,9 @@ def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]],
 
 @lru_cache(maxsize=1024)
 def _field_readers(record: TypeShape) -> dict[str, Callable[[bytes], Any] | None]:
-    """None for a field with a type variable: a `Box` doesn't say which `Box[T]` a handler names."""
+    """Return a reader for each field, or None for a field with a type variable. A `Box` value
+    doesn't say which `Box[T]` the handler will name.
+    """
     return {
         field.name: (
             None
@@ -165,7 +176,9 @@ def _field_readers(record: TypeShape) -> dict[str, Callable[[bytes], Any] | None
 
 
 def _read_by_fields(value: Any, record: TypeShape, loose: list[LooseField]) -> Any:
-    """Make the value again, so that its hooks run. A field that can't be read is checked alone."""
+    """Rebuild the value field by field, so that hooks such as `__post_init__` run. A field that
+    can't be read by its annotation is checked as its own class.
+    """
     has_hooks = hasattr(record.cls, "__post_init__") or hasattr(record.cls, "__attrs_attrs__")
     values = {}
     for name, read in _field_readers(record).items():
@@ -181,9 +194,10 @@ def _read_by_fields(value: Any, record: TypeShape, loose: list[LooseField]) -> A
                 problem = misfit.problem
         known = len(loose)
         _check_read_back(part, loose)
-        if problem is not None and len(loose) == known:  # no inner class's field is the cause
+        # Report this field only if no field of a nested class has been reported as the cause.
+        if problem is not None and len(loose) == known:
             loose.append(LooseField(record, name, problem))
-        if has_hooks:  # they must not change the sender's own objects
+        if has_hooks:  # the hooks must not change the sender's own objects
             values[name] = _copy(part)
     try:
         return records.build(record.cls, values)

@@ -28,14 +28,17 @@ def json_validator(adapter: TypeAdapter[Any]) -> Callable[[bytes], Any]:
     if not found:
         return adapter.validate_json
     try:
-        # By default, pydantic would ignore a class's copied schema and use the class's validator.
+        # By default, pydantic would ignore our copy of a class's schema, and use the class's
+        # prebuilt validator.
         return SchemaValidator(schema, _use_prebuilt=False).validate_json
     except TypeError:  # an older pydantic
         return SchemaValidator(schema).validate_json
 
 
 def _reading_members(schema: Any, found: list[Enum]) -> Any:
-    """Return a copy of a part of a schema that reads members, and add those members to `found`."""
+    """Return a copy of a schema, or of a part of one, that converts enum values to their members.
+    Add those members to `found`.
+    """
     from pydantic_core import core_schema
 
     if type(schema) in (list, tuple):
@@ -43,7 +46,8 @@ def _reading_members(schema: Any, found: list[Enum]) -> Any:
     if not isinstance(schema, dict):
         return schema
     kind = schema.get("type")
-    skipped = _NOT_VALIDATION if isinstance(kind, str) else ()  # a field can have such a name
+    # A dict without a schema's `type` maps field names, and a field may be named "default".
+    skipped = _NOT_VALIDATION if isinstance(kind, str) else ()
     copy = {
         key: value if key in skipped else _reading_members(value, found)
         for key, value in schema.items()
@@ -64,7 +68,9 @@ def _unequal_to_value(values: Iterable[object]) -> list[Enum]:
 
 
 def _member_for(members: list[Enum], value: object) -> object:
-    """Return the member that has this value, or else the value. JSON's `true` is not 1."""
+    """Return the member that has this value, or else the value. `true` doesn't match a value
+    of 1.
+    """
     for member in members:
         if member.value == value and isinstance(member.value, bool) == isinstance(value, bool):
             return member

@@ -1,7 +1,8 @@
-"""Tells a loose field, whose value is not of its annotated type, from a value that is changed.
+"""Tells a loose field, whose value is not of its annotated type, from a value that sending would
+change.
 
 Python doesn't enforce annotations, so programs have `note: str = None`, or a subclass in a field.
-The JSON of such a value is whole, and a handler that takes a `dict` or a wider class gets all of
+The JSON of such a value is complete, and a handler that takes a `dict` or a wider class gets all of
 it. So `send` only warns.
 """
 
@@ -27,15 +28,17 @@ _warned: Final = WeakKeyDictionary[type, set[str]]()
 
 
 class LooseField(NamedTuple):
-    """A field whose value doesn't fit its annotation. It has nothing of that value."""
+    """A field whose value doesn't fit its annotation. This record never contains the value."""
 
     record: TypeShape
     name: str
-    """Empty if the class as a whole can't read its JSON."""
+    """The field's name, or empty if the class as a whole can't read its JSON."""
     problem: str
 
     def warn_once(self) -> None:
-        """Use the log, since many test suites make Python's warnings errors."""
+        """Log a warning, once for each field. We avoid `warnings`, which many test suites turn into
+        errors.
+        """
         names = _warned.setdefault(self.record.cls, set())
         if self.name in names:
             return
@@ -53,12 +56,14 @@ class LooseComparison(Comparison):
     """Collects the differences that loose fields explain, and returns only the others."""
 
     def __init__(self, loose: list[LooseField], check_alone: Callable[[Any], None]) -> None:
-        """`check_alone`: checks the objects in a value that has no counterpart to compare with."""
+        """Create the comparison. `check_alone` checks the objects in a sent value that has no
+        counterpart in the value that was read back.
+        """
         super().__init__(write_part)
         self._loose = loose
         self._check_alone = check_alone
         self._path: list[tuple[TypeShape, str, TypeShape]] = []
-        """The class, the name and the type of each field around the present part."""
+        """The class, the name and the type of each field that encloses the part being compared."""
 
     def of(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
         if _union_changes_class(shape, sent, got):
@@ -91,7 +96,7 @@ class LooseComparison(Comparison):
     def _of_extra(self, sent: Any, got: Any) -> Misfit | None:
         is_outermost = not any(record.is_pydantic_class for record, _, _ in self._path)
         if is_outermost and type(sent) is not type(got):
-            return None  # like a subclass's further fields, they are in the JSON
+            return None  # the extra fields are in the JSON, like a subclass's added fields
         return super()._of_extra(sent, got)
 
     def _of_mappings(
@@ -107,7 +112,8 @@ class LooseComparison(Comparison):
 
     def _of_items(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
         if len(sent) != len(got) and type(sent) is not type(got) and not self._in_pydantic:
-            return self._of_converted(sent, got, shape)  # a list with duplicates for a set
+            # A list with duplicates was sent in a field that is annotated as a set.
+            return self._of_converted(sent, got, shape)
         return super()._of_items(sent, got, shape)
 
     def _of_converted(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
@@ -115,7 +121,7 @@ class LooseComparison(Comparison):
         if found is None or self._in_pydantic or not self._path or not may_hold(shape, got):
             return found
         if isinstance(sent, BINARY) or (isinstance(sent, Enum) and isinstance(got, Enum)):
-            return found  # JSON has lost that these are bytes, or what the member means
+            return found  # the JSON no longer shows that these are bytes, or which enum
         try:
             without_hooks = part_reader(self._path[-1][0], shape, is_lax=True)(write_part(sent))
         except (Misfit, TypeError):
@@ -132,7 +138,7 @@ class LooseComparison(Comparison):
 
 
 def _union_changes_class(shape: TypeShape, sent: Any, got: Any) -> bool:
-    """Whether a union has chosen another class than the nearest base class of `sent`."""
+    """Return whether a union has chosen another class than the nearest base class of `sent`."""
     if type(sent) is type(got) or not records.is_record(type(sent)):
         return False
     members = [each.bare for each in shape.members if each.bare.cls is not NoneType]
@@ -141,7 +147,7 @@ def _union_changes_class(shape: TypeShape, sent: Any, got: Any) -> bool:
 
 
 def _writes_subclasses(field: TypeShape) -> bool:
-    """Whether this field of a pydantic class has `SerializeAsAny`."""
+    """Return whether this field of a pydantic class has `SerializeAsAny`."""
     marks = [mark for each in field.walk(into_pydantic=False) for mark in each.metadata]
     marks += [inner for mark in marks if records.is_field_info(mark) for inner in mark.metadata]
     return any(type(mark).__name__ == "SerializeAsAny" for mark in marks)

@@ -1,8 +1,8 @@
-"""Says why a payload doesn't fit its type, without anything of its content.
+"""Explains why a payload doesn't fit its type, without quoting any of its content.
 
 The libraries' errors quote values, dict keys, unknown fields and unknown tags, and a validator's
-error may quote anything. So no text is copied from an error. It only selects among the names of the
-expected type and the phrases below.
+error may quote anything. So no text is copied from an error. The error is used only to choose among
+the names in the expected type and the phrases below.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Misfit(ValueError):
         return f"the payload is no {self.expected} ({problem})" if self.expected else problem
 
     def inside(self, record: TypeShape, name: str) -> Misfit:
-        """Record that the problem is within this field of this class."""
+        """Record that the problem is within the field `name` of `record`, and return this error."""
         _, dot, inner = self.field.partition(".")
         self.field = f"{record.name}.{name}{dot}{inner}"
         return self
@@ -110,7 +110,8 @@ def _of_pydantic(error: Any, shape: TypeShape) -> Misfit:
     from pydantic_core.core_schema import ErrorType
 
     details = error.errors(include_url=False, include_input=False)
-    # Each member of a union adds its errors. Those with a wrong tag are not the member meant.
+    # Each member of a union adds its own errors. Skip the errors of members whose tag doesn't
+    # match, since the payload was not meant for them.
     wrong = {each["loc"][:-1] for each in details if each["type"] == "literal_error"}
     meant = (each for each in details if not any(each["loc"][: len(it)] == it for it in wrong))
     first = next(meant, details[0]) if len(wrong) < 100 else details[0]
@@ -131,9 +132,10 @@ def _phrase(phrases: dict[str, str], text: str) -> str | None:
 def _located(
     misfit: Misfit, shape: TypeShape, path: Iterable[object], *, names_members: bool
 ) -> Misfit:
-    """Follow a library's path through the shape, and take the names of the fields from the shape.
+    """Set the misfit's field by following a library's error path through the shape. The names are
+    taken from the shape, not from the path.
 
-    `names_members`: the path has a step for the member of each union.
+    `names_members` says whether the path has an extra step for the member of each union.
     """
     passed, here, steps = [], _alternatives(shape), iter(path)
     for step in steps:
@@ -160,7 +162,9 @@ def _alternatives(shape: TypeShape) -> list[TypeShape]:
 def _follow(
     shapes: list[TypeShape], step: object
 ) -> tuple[TypeShape, str | None, TypeShape | None] | None:
-    """The shape that has this step, the name of its field if it is a class, and the part there."""
+    """Follow one step of an error path. Return the shape that has this step, the field's name if
+    that shape is a class, and the shape of the part reached. Return None if no shape has the step.
+    """
     for shape in shapes if step is not None else ():
         if shape.kind in (Kind.ITEMS, Kind.MAPPING):
             return shape, None, shape.parts[-1]

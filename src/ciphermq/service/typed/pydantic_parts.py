@@ -1,7 +1,7 @@
 """Lets pydantic read a part, and closes the two gaps in its validation.
 
-pydantic accepts some types that no JSON can fit, and it takes the first class of a union that fits.
-Importing pydantic is slow, so only the functions that need it do so.
+The gaps are that pydantic accepts some types that no JSON can fit, and that it takes the first
+class of a union that fits. Importing pydantic is slow, so only the functions that need it do so.
 """
 
 from __future__ import annotations
@@ -25,11 +25,13 @@ _TRANSPARENT: Final = (
     *("definitions", "model", "model-fields", "model-field", "function-after", "list"),
     *("dataclass", "dataclass-args", "dataclass-field"),
 )
-"""Schemas that pass their input on unchanged, and need it."""
+"""The schema types that pass their input unchanged to their inner schemas, so that `_needs_object`
+must look inside.
+"""
 
 
 def reader(shape: TypeShape) -> Callable[[bytes], Any]:
-    """The function that reads JSON as this shape. Raises `TypeError` if there can be none."""
+    """Return a function that reads JSON as this shape. Raises `TypeError` if no JSON could fit."""
     adapter = adapter_for(_without_field_options(shape))
     if _needs_object(adapter.core_schema):
         raise TypeError(f"{shape.name} needs an object that JSON doesn't have. {_REMEDY}")
@@ -46,18 +48,21 @@ def reader(shape: TypeShape) -> Callable[[bytes], Any]:
 
 
 def unvalidated_classes(shape: TypeShape) -> list[TypeShape]:
-    """The SQLModel classes with `table=True` in this shape. They keep whatever JSON has."""
+    """Return the shape's SQLModel classes with `table=True`, which accept any JSON unvalidated."""
     classes = (each for each in shape.walk() if each.is_pydantic_class)
     return [each for each in classes if records.pydantic_config(each.cls).get("table")]
 
 
 def adapter_for(annotation: Any) -> TypeAdapter[Any]:
-    """Raises `TypeError` for a type that pydantic doesn't know, or that is not fully defined."""
+    """Return pydantic's adapter for a type. Raises `TypeError` if pydantic doesn't know the type,
+    or if it is not fully defined.
+    """
     import pydantic
 
     try:
         adapter = pydantic.TypeAdapter(annotation)
-        # Both raise for a name that is not defined. pydantic 2.9 has no `rebuild`.
+        # Force the schema to be built, which raises for an undefined name. pydantic 2.9 has no
+        # `rebuild`, but reading `core_schema` does the same.
         _ = adapter.rebuild() if hasattr(adapter, "rebuild") else adapter.core_schema
     except pydantic.PydanticSchemaGenerationError:
         raise TypeError(f"JSON has no {shape_of(annotation).name}. {_REMEDY}") from None
@@ -67,7 +72,9 @@ def adapter_for(annotation: Any) -> TypeAdapter[Any]:
 
 
 def checker(metadata: tuple[Any, ...]) -> Callable[[Any], Any] | None:
-    """The function that applies this metadata to a value; None if it needs the JSON itself."""
+    """Return a function that applies this `Annotated` metadata to a decoded value, or None if the
+    metadata needs the JSON itself.
+    """
     import annotated_types
     import pydantic
 
@@ -76,7 +83,8 @@ def checker(metadata: tuple[Any, ...]) -> Callable[[Any], Any] | None:
         annotated_types.GroupedMetadata,
         pydantic.AfterValidator,
     )
-    # These have nothing to add once msgspec has read the value.
+    # Metadata that only affects choosing a type or writing JSON is irrelevant once msgspec has read
+    # the value.
     choosing = (pydantic.Strict, pydantic.Discriminator, pydantic.Tag)
     writing = (pydantic.PlainSerializer, pydantic.WrapSerializer, pydantic.WithJsonSchema)
     items = [it for each in metadata for it in _unpacked(each)]
@@ -90,7 +98,7 @@ def checker(metadata: tuple[Any, ...]) -> Callable[[Any], Any] | None:
 
 
 def is_text(shape: TypeShape) -> bool:
-    """Whether this type of pydantic is a kind of text, as `EmailStr` and `AnyUrl` are."""
+    """Return whether this type of pydantic is a kind of text, as `EmailStr` and `AnyUrl` are."""
     import pydantic
 
     try:
@@ -100,7 +108,9 @@ def is_text(shape: TypeShape) -> bool:
 
 
 def _without_field_options(shape: TypeShape) -> Any:
-    """The annotation without aliases and defaults, of which pydantic warns outside of a class."""
+    """Return the annotation without aliases and defaults. pydantic warns if it finds those outside
+    of a class.
+    """
     if not shape.metadata or _discriminators(shape.metadata):
         return shape.annotation
     items = [it for each in shape.metadata for it in _unpacked(each)]
@@ -114,15 +124,18 @@ def _unpacked(item: Any) -> list[Any]:
 def _needs_object(schema: Any) -> bool:
     if schema["type"] not in _TRANSPARENT or schema.get("custom_init"):
         return schema["type"] in _NOT_IN_JSON
-    fields = [] if schema["type"] == "dataclass" else schema.get("fields", [])  # only their names
+    # A "dataclass" schema lists only the names of its fields, not their schemas.
+    fields = [] if schema["type"] == "dataclass" else schema.get("fields", [])
     inner = [schema[key] for key in ("schema", "items_schema") if key in schema]
     inner += fields.values() if isinstance(fields, dict) else fields
-    # pydantic reads `Iterable` in a model's field well enough: it only validates late.
+    # Allow an `Iterable` in a model's field. pydantic can read it, and merely validates it lazily.
     return any(_needs_object(each) for each in inner if each["type"] != "generator")
 
 
 class _UnionGuard:
-    """Applies the rule of `unions` to the unions inside what pydantic has read."""
+    """Checks that each union in the JSON that pydantic has read is unambiguous, by the rule of
+    `unions`.
+    """
 
     def __init__(self, root: TypeShape) -> None:
         shapes = list(root.walk())
@@ -148,7 +161,7 @@ class _UnionGuard:
         except Ambiguous:
             raise
         except ValueError:
-            pass  # a validator has made something else of this JSON before pydantic read it
+            pass  # a validator has reshaped this JSON, so we can't follow it
 
     def _parts(
         self, shape: TypeShape, data: bytes, choices: Choices
@@ -178,14 +191,17 @@ class _UnionGuard:
 def _member_validator(member: TypeShape) -> Callable[[bytes], Any]:
     import pydantic
 
-    # A class takes no settings from an adapter, but the tuple around it does.
+    # pydantic applies no adapter's settings to a class itself, so we wrap the member in a tuple,
+    # which takes them.
     config = pydantic.ConfigDict(arbitrary_types_allowed=True)
     adapter = pydantic.TypeAdapter(tuple[member.annotation], config=config)  # type: ignore[name-defined]
     return enum_literals.json_validator(adapter)
 
 
 def _discriminators(metadata: tuple[Any, ...]) -> list[Any]:
-    """The field names and functions by which the application tells pydantic how to choose."""
+    """Return the discriminators in this metadata: the field names or functions by which pydantic
+    chooses a union's member.
+    """
     found = (
         getattr(it, "discriminator", None) for each in metadata for it in (each, *_unpacked(each))
     )

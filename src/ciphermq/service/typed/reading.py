@@ -1,11 +1,12 @@
 """Makes the function that reads JSON as a shape. Each part is read by the library that wrote it.
 
 The libraries spell values differently: bytes are base64 for msgspec and text for pydantic. So
-pydantic reads its own classes and types, and msgspec reads whatever it can read whole. What mixes
-the two is split here, and put together again from its parts.
+pydantic reads its own classes and types, and msgspec reads whatever it can read whole. A type that
+mixes the two is split here, read part by part, and put together again.
 
-Releases up to 2.0.0b3 let pydantic read the whole of some annotations, and pydantic takes `"1"` for
-1. Stored messages rely on that, so there a value that msgspec rejects gets a second, lax reading.
+Releases up to 2.0.0b3 let pydantic read the whole of some annotations, and pydantic accepts `"1"`
+as the number 1. Stored messages rely on that. So for those annotations, a value that msgspec
+rejects gets a second, lax reading.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _Read: TypeAlias = Callable[[bytes, Choices], Any]
 
 
 def reader_for(shape: TypeShape) -> Callable[[bytes], Any]:
-    """The function that reads JSON as this shape, or raises `Misfit`.
+    """Return a function that reads JSON as this shape, and raises `Misfit` if it doesn't fit.
 
     Raises `TypeError`, with the reason, for a shape that can't be read or can't be validated.
     """
@@ -40,13 +41,17 @@ def reader_for(shape: TypeShape) -> Callable[[bytes], Any]:
 
 @lru_cache(maxsize=4096)
 def part_reader(record: TypeShape, part: TypeShape, *, is_lax: bool) -> Callable[[bytes], Any]:
-    """Like `reader_for`, for a part of one of this class's fields, without the class's hooks."""
+    """Return a reader like `reader_for`, for a part of one of `record`'s fields. The reader doesn't
+    run the class's hooks.
+    """
     read = _Readers(record).of(part, is_lax=is_lax)
     return lambda data: read(data, Choices(data))
 
 
 def reads_laxly(shape: TypeShape) -> bool:
-    """Whether it has a part of pydantic, or a union of dataclasses."""
+    """Return whether the shape gets a second, lax reading: it uses pydantic, or has a union of
+    dataclasses.
+    """
     unions = (each.members for each in shape.walk() if each.kind is Kind.UNION)
     return uses_pydantic(shape) or any(
         sum(dataclasses.is_dataclass(it.bare.cls) for it in members) > 1 for members in unions
@@ -54,12 +59,12 @@ def reads_laxly(shape: TypeShape) -> bool:
 
 
 def uses_pydantic(shape: TypeShape) -> bool:
-    """Whether the shape has a class, a type or a constraint of pydantic at any depth."""
+    """Return whether the shape has a class, a type or a constraint of pydantic at any depth."""
     return any(_is_of_pydantic(it) for each in shape.walk() for it in (each.cls, *each.metadata))
 
 
 class _Readers:
-    """The readers of one annotation's shapes."""
+    """Builds and caches the readers for all shapes of one annotation."""
 
     def __init__(self, root: TypeShape) -> None:
         fields = [part for each in root.walk() if each.kind is Kind.RECORD for part in each.parts]
@@ -67,9 +72,9 @@ class _Readers:
         self._made: dict[tuple[TypeShape, bool], _Read] = {}
 
     def of(self, shape: TypeShape, *, is_lax: bool = False) -> _Read:
-        """`is_lax`: it takes `"1"` for 1."""
+        """Return the reader for `shape`. With `is_lax`, the reader accepts `"1"` for 1."""
         if shape.kind is Kind.RECORD and issubclass(shape.cls, msgspec.Struct):
-            is_lax = False  # pydantic has never read one
+            is_lax = False  # no release has let pydantic read a struct
         elif shape.kind is Kind.RECORD and dataclasses.is_dataclass(shape.cls):
             is_lax = is_lax or reads_laxly(shape)
         key = (shape, is_lax)
@@ -85,14 +90,15 @@ class _Readers:
             except Exception as error:  # noqa: BLE001 - a validator may raise anything
                 raise misfit_of(error, shape)  # noqa: B904 - it has its cause
 
-        self._made[key] = read  # first, since the shape may be a part of itself
+        self._made[key] = read  # register it first, since a shape may contain itself
         made = self._make(shape, is_lax)
         return read
 
     def _make(self, shape: TypeShape, is_lax: bool) -> _Read:
         if (decode := _msgspec_decoder(shape)) is None:
             return self._by_parts(shape, is_lax)
-        # pydantic would take base64 for the bytes themselves.
+        # Bytes get no lax reading, because pydantic would take the base64 text for the bytes
+        # themselves.
         if not is_lax or shape.kind is Kind.ANY or shape.cls in BINARY:
             return lambda data, _: decode(data)
         if shape.kind is not Kind.VALUE:
@@ -124,7 +130,7 @@ class _Readers:
             checks.append(_limit_check(shape.bare, limits))
         if not any(map(_is_of_pydantic, shape.metadata)):
             return _then(self.of(shape.parts[0], is_lax=is_lax), *checks)
-        # Without a class or bytes inside, pydantic reads what msgspec writes.
+        # pydantic can read what msgspec has written, as long as no class and no bytes are inside.
         is_simple = not any(it.kind is Kind.RECORD or it.cls in BINARY for it in shape.walk())
         if is_simple or (check := pydantic_parts.checker(shape.metadata)) is None:
             _check_no_base64(shape)
@@ -134,7 +140,7 @@ class _Readers:
     def _union(self, shape: TypeShape, is_lax: bool) -> _Read:
         members = _own_members(shape)
         (union := UnionMembers(members, is_field=shape in self._in_fields)).check_distinct()
-        # A member that fits strictly comes before one that fits laxly.
+        # Try all members strictly first, and only then laxly.
         ways = [
             {it: self.of(it, is_lax=each) for it in members} for each in sorted({False, is_lax})
         ]
@@ -161,7 +167,8 @@ class _Readers:
         return read
 
     def _mapping(self, shape: TypeShape, is_lax: bool) -> _Read:
-        # JSON's keys are text, so a library converts them only as the keys of an object.
+        # JSON's keys are text, and a library converts them only when they are the keys of an
+        # object. So we read the keys from an object that maps each key to its position.
         numbered = shape_of(GenericAlias(dict, (shape.parts[0].annotation, int)))
         read_keys = _msgspec_decoder(numbered) or pydantic_parts.reader(numbered)
         read_value = self.of(shape.parts[1], is_lax=is_lax)
@@ -205,12 +212,16 @@ class _Readers:
 
 
 def _msgspec_decoder(shape: TypeShape) -> Callable[[bytes], Any] | None:
-    """None if msgspec can't read the whole shape, or would skip pydantic's validators."""
+    """Return msgspec's decoder for the shape, or None if msgspec can't read the whole shape or
+    would skip pydantic's validators.
+    """
     if uses_pydantic(shape):
         return None
     annotation = Any if shape.annotation is object else shape.annotation
     try:
-        msgspec.json.schema(annotation)  # a decoder refuses an unknown class only at a message
+        # Building the schema raises for an unknown class now. A decoder would raise only at a
+        # message.
+        msgspec.json.schema(annotation)
         return msgspec.json.Decoder(annotation).decode
     except (TypeError, ValueError, NameError, RuntimeError):
         return None
@@ -221,7 +232,7 @@ def _or_else(decode: Callable[[bytes], Any], read_laxly: _Read) -> _Read:
         try:
             return decode(data)
         except msgspec.ValidationError as error:
-            if error.__cause__ is not None:  # a `__post_init__` has raised it
+            if error.__cause__ is not None:  # a `__post_init__` raised, so don't read again
                 raise
         return read_laxly(data, choices)
 
@@ -229,7 +240,7 @@ def _or_else(decode: Callable[[bytes], Any], read_laxly: _Read) -> _Read:
 
 
 def _or_by_pydantic(decode: Callable[[bytes], Any], shape: TypeShape) -> _Read:
-    # Importing pydantic is slow, and few messages need it.
+    # Create the adapter lazily: importing pydantic is slow, and few messages need it.
     adapter = cache(lambda: pydantic_parts.adapter_for(shape.annotation))
 
     def read(data: bytes, _: Choices) -> Any:
@@ -249,7 +260,9 @@ def _by_pydantic(shape: TypeShape) -> _Read:
 
 
 def _check_no_base64(shape: TypeShape) -> None:
-    """pydantic would take the base64 that msgspec writes for the bytes themselves."""
+    """Raise `TypeError` if pydantic would have to read bytes that msgspec has written. pydantic
+    would take the base64 text for the bytes themselves.
+    """
     below = set(shape.walk(into_pydantic=False)) - {each.bare for each in shape.members}
     if any(each.cls in BINARY for each in below):
         raise TypeError(
@@ -266,7 +279,7 @@ def _is_of_pydantic(part: object) -> bool:
 
 
 def _is_for_pydantic(record: TypeShape) -> bool:
-    """Whether the class is pydantic's, or has features that only pydantic applies."""
+    """Return whether the class is pydantic's, or has features that only pydantic applies."""
     cls = record.cls
     if record.is_pydantic_class or records.pydantic_config(cls):
         return True
@@ -281,7 +294,9 @@ def _is_for_pydantic(record: TypeShape) -> bool:
 
 
 def _own_members(union: TypeShape) -> list[TypeShape]:
-    """The members, with those of aliases. A union with constraints stays one, to keep them."""
+    """Return a union's members, with nested unions and aliases flattened. A nested union with
+    constraints stays one member, so that it keeps them.
+    """
     found = []
     for part in union.parts:
         inner = part
@@ -292,7 +307,9 @@ def _own_members(union: TypeShape) -> list[TypeShape]:
 
 
 def _limit_check(shape: TypeShape, limits: list[msgspec.Meta]) -> Callable[[Any], Any]:
-    """Applies `msgspec.Meta` to a value that msgspec has not read whole."""
+    """Return a function that applies `msgspec.Meta` limits to a value that msgspec has not read
+    whole.
+    """
     is_container = shape.kind in (Kind.ITEMS, Kind.TUPLE, Kind.MAPPING)
     if not is_container and _msgspec_decoder(shape) is None:
         if any(_constrains(each) for each in limits):

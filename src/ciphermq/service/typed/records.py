@@ -22,12 +22,12 @@ class RecordField(NamedTuple):
     name: str
     annotation: Any
     paths: tuple[Path, ...]
-    """Where JSON can have it."""
+    """The paths at which the field can appear in JSON, including its aliases."""
     is_required: bool
 
 
 def is_record(cls: object) -> bool:
-    """Whether this is a class with fields."""
+    """Return whether this is a class with fields."""
     marks = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__")
     return isinstance(cls, type) and (
         any(hasattr(cls, mark) for mark in marks)
@@ -38,41 +38,41 @@ def is_record(cls: object) -> bool:
 
 
 def is_pydantic(cls: type) -> bool:
-    """Whether this is a model or a dataclass of pydantic."""
+    """Return whether this is a model or a dataclass of pydantic."""
     return hasattr(cls, "__pydantic_validator__") and (
         hasattr(cls, "model_dump") or dataclasses.is_dataclass(cls)
     )
 
 
 def is_root_model(cls: object) -> bool:
-    """Whether this is a `RootModel` of pydantic, whose JSON is that of its only field."""
+    """Return whether this is a `RootModel` of pydantic, whose JSON is that of its only field."""
     return bool(getattr(cls, "__pydantic_root_model__", False))
 
 
 def is_typed_dict(cls: type) -> bool:
-    """Whether this is a `TypedDict`, of `typing` or of `typing_extensions`."""
+    """Return whether this is a `TypedDict`, of `typing` or of `typing_extensions`."""
     return issubclass(cls, dict) and hasattr(cls, "__required_keys__")
 
 
 def is_named_tuple(cls: type) -> bool:
-    """Whether this is a named tuple."""
+    """Return whether this is a named tuple."""
     return issubclass(cls, tuple) and hasattr(cls, "_fields")
 
 
 def is_array(cls: type) -> bool:
-    """Whether its JSON is an array."""
+    """Return whether the class's JSON is an array."""
     if issubclass(cls, msgspec.Struct):
         return cls.__struct_config__.array_like
     return is_named_tuple(cls)
 
 
 def is_in_init(cls: type, name: str) -> bool:
-    """False for a dataclass's field with `init=False`, which pydantic doesn't read."""
+    """Return False for a dataclass's field with `init=False`, which pydantic doesn't read."""
     return bool(getattr(getattr(cls, "__dataclass_fields__", {}).get(name), "init", True))
 
 
 def is_incidental(cls: type, name: str) -> bool:
-    """Whether each instance makes this field for itself, and `==` leaves it out: a cache, say."""
+    """Return whether a field is left out of both `__init__` and `==`, as a cache is."""
     if (field := getattr(cls, "__dataclass_fields__", {}).get(name)) is not None:
         return not (field.init or field.compare)
     fields = getattr(cls, "__attrs_attrs__", ())
@@ -80,7 +80,9 @@ def is_incidental(cls: type, name: str) -> bool:
 
 
 def written_keys(cls: type) -> set[str | int]:
-    """What `send` writes for a class beside its fields: a struct's tag, and computed fields."""
+    """Return the JSON keys that `send` writes beside a class's fields: a struct's tag, or computed
+    fields.
+    """
     if (tag := struct_tag(cls)) is not None:
         return {tag.paths[0][0]}
     computed = getattr(getattr(cls, "__pydantic_decorators__", None), "computed_fields", {})
@@ -88,14 +90,18 @@ def written_keys(cls: type) -> set[str | int]:
 
 
 def is_written(cls: Any, name: str) -> bool:
-    """False for a field that only the class holds. msgspec writes what an instance holds."""
+    """Return whether `send` writes the field. msgspec writes only what an instance holds, and a
+    dataclass's field with `init=False` and a default is held only by the class.
+    """
     if is_in_init(cls, name) or is_pydantic(cls) or "__slots__" in vars(cls):
         return True
     return cls.__dataclass_fields__[name].default is dataclasses.MISSING
 
 
 def is_always_written(cls: Any, name: str) -> bool:
-    """Whether each value from the constructor has the field in its JSON. A struct's may not."""
+    """Return whether the field is in the JSON of every value that the constructor makes. A msgspec
+    struct may omit fields.
+    """
     if is_pydantic(cls):
         info = pydantic_field_infos(cls)[name]
         return not (info.exclude or getattr(info, "exclude_if", None))
@@ -103,7 +109,7 @@ def is_always_written(cls: Any, name: str) -> bool:
 
 
 def struct_tag(cls: type) -> RecordField | None:
-    """The tag of a msgspec struct, as if it were a field."""
+    """Return the tag of a msgspec struct as if it were a field, or None if the class has no tag."""
     if not issubclass(cls, msgspec.Struct) or (config := cls.__struct_config__).tag_field is None:
         return None
     path = (0,) if config.array_like else (config.tag_field,)
@@ -111,20 +117,24 @@ def struct_tag(cls: type) -> RecordField | None:
 
 
 def pydantic_field_infos(cls: type) -> dict[str, Any]:
-    """pydantic's `FieldInfo` for each field of a class; empty for other kinds of class."""
+    """Return pydantic's `FieldInfo` for each field, or an empty dict for a class that is not
+    pydantic's.
+    """
     # Before pydantic 2.10, only its dataclasses have `__pydantic_fields__`.
     is_old_model = not hasattr(cls, "__pydantic_fields__") and is_pydantic(cls)
     return getattr(cls, "model_fields" if is_old_model else "__pydantic_fields__", {})
 
 
 def pydantic_config(cls: type) -> dict[str, Any]:
-    """The pydantic settings of a class of any kind."""
+    """Return the pydantic settings of a class of any kind."""
     return dict(getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {}))
 
 
 @lru_cache(maxsize=1024)
 def field_names(cls: Any) -> tuple[str, ...]:
-    """The attributes that are a class's fields, even if their annotations can't be evaluated."""
+    """Return the attributes that are a class's fields, even if their annotations can't be
+    evaluated.
+    """
     if dataclasses.is_dataclass(cls):
         return tuple(each.name for each in dataclasses.fields(cls))
     if hasattr(cls, "__attrs_attrs__"):
@@ -133,7 +143,7 @@ def field_names(cls: Any) -> tuple[str, ...]:
 
 
 def fields_of(annotation: Any) -> list[RecordField]:
-    """The fields of a class, or of a generic class with its arguments.
+    """Return the fields of a class, or of a generic class with its arguments.
 
     Raises `NameError` or `TypeError` if their annotations can't be evaluated.
     """
@@ -161,7 +171,7 @@ def fields_of(annotation: Any) -> list[RecordField]:
         ]
     if dataclasses.is_dataclass(cls):
         return [_dataclass_field(each, types[each.name]) for each in dataclasses.fields(cls)]
-    import attrs  # the application has it, since this is one of its classes
+    import attrs  # installed, since `cls` is an attrs class
 
     return [
         RecordField(it.name, types.get(it.name, Any), ((it.name,),), it.default is attrs.NOTHING)
@@ -170,13 +180,15 @@ def fields_of(annotation: Any) -> list[RecordField]:
 
 
 def build(cls: Any, values: dict[str, Any]) -> Any:
-    """An instance with these fields and the defaults of the others. Not for pydantic's classes."""
+    """Create an instance with these values, and defaults for the other fields. `cls` must not be a
+    pydantic class.
+    """
     if hasattr(cls, "__attrs_attrs__"):
         taken = (it for it in cls.__attrs_attrs__ if it.init and it.name in values)
         return cls(**{it.alias: values[it.name] for it in taken})
     if not hasattr(cls, "__dataclass_fields__"):
         return cls(**values)
-    # As in msgspec, `__init__` is not called: it would not take a field with `init=False`.
+    # Like msgspec, we bypass `__init__`, which would not accept a field with `init=False`.
     record = object.__new__(cls)
     for each in dataclasses.fields(cls):
         value = values[each.name] if each.name in values else _default(each)
@@ -187,7 +199,7 @@ def build(cls: Any, values: dict[str, Any]) -> Any:
 
 
 def substitute(annotation: Any, arguments: dict[Any, Any]) -> Any:
-    """The annotation with these arguments for its type variables."""
+    """Return the annotation with its type variables replaced by these arguments."""
     if isinstance(annotation, typing.TypeVar):
         return arguments.get(annotation, annotation)
     if not arguments or isinstance(annotation, type):
@@ -197,7 +209,7 @@ def substitute(annotation: Any, arguments: dict[Any, Any]) -> Any:
 
 
 def _type_arguments(annotation: Any) -> dict[type, dict[Any, Any]]:
-    """What the type variables of a class, and of each of its bases, stand for."""
+    """Return what the type variables of a class, and of each of its bases, stand for."""
     cls = typing.get_origin(annotation) or annotation
     own = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(annotation), strict=False))
     found = {cls: own}
@@ -210,7 +222,8 @@ def _type_arguments(annotation: Any) -> dict[type, dict[Any, Any]]:
 def _field_types(annotation: Any) -> dict[str, Any]:
     cls = typing.get_origin(annotation) or annotation
     types = typing.get_type_hints(cls, include_extras=True)
-    # A base comes after its subclass, and has the last word on the fields that both have.
+    # Base classes are visited after their subclass, so a base's type arguments decide an inherited
+    # field's type.
     declared = dict(types)
     for owner, arguments in _type_arguments(annotation).items():
         if arguments:
@@ -221,14 +234,16 @@ def _field_types(annotation: Any) -> dict[str, Any]:
 
 
 def _is_required(typed_dict: Any, name: str, annotation: Any) -> bool:
-    # `__required_keys__` misses these markers in an annotation that is a string.
+    # `__required_keys__` overlooks `Required` and `NotRequired` in an annotation that is a string.
     if (marker := typing.get_origin(annotation)) in (typing.Required, typing.NotRequired):
         return marker is typing.Required
     return name in typed_dict.__required_keys__
 
 
 def _dataclass_field(field: dataclasses.Field[Any], annotation: Any) -> RecordField:
-    """A dataclass may use pydantic's `Field`, as a default or in `Annotated`."""
+    """Describe a dataclass's field, including any pydantic `Field` in its default or in
+    `Annotated`.
+    """
     is_required = field.default is field.default_factory is dataclasses.MISSING
     if is_field_info(field.default):
         annotation = Annotated[annotation, field.default]
@@ -258,7 +273,7 @@ def _pydantic_fields(cls: Any, arguments: dict[Any, Any]) -> Iterator[RecordFiel
 
 
 def is_field_info(value: object) -> bool:
-    """Whether this is what pydantic's `Field` returns."""
+    """Return whether this is what pydantic's `Field` returns."""
     return hasattr(value, "validation_alias")
 
 

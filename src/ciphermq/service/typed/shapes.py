@@ -57,12 +57,12 @@ _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 @dataclass(eq=False, repr=False)
 class TypeShape:
-    """An annotation and its parts. A recursive type is one of its own parts, at some depth."""
+    """An annotation and its parts. The shape of a recursive type contains itself at some depth."""
 
     annotation: Any
     kind: Kind = Kind.VALUE
     cls: Any = None
-    """The class of its values, if there is just one."""
+    """The class of the annotation's values, or None if there is no single class."""
     parts: list[TypeShape] = field(default_factory=list)
     fields: list[RecordField] = field(default_factory=list)
     """The fields of a record, in the order of `parts`."""
@@ -76,7 +76,9 @@ class TypeShape:
 
     @cached_property
     def members(self) -> list[TypeShape]:
-        """The members of a union, with those of unions in it. Any other shape is its own member."""
+        """A union's members, with nested unions flattened. For any other shape, just the shape
+        itself.
+        """
         if self.bare.kind is not Kind.UNION:
             return [self]
         return [member for part in self.bare.parts for member in part.members]
@@ -93,7 +95,9 @@ class TypeShape:
 
     @cached_property
     def scalar_fields(self) -> Callable[[Any], object] | None:
-        """Gets all fields of a record at once, if each is a scalar, a `Literal` or an enum."""
+        """A fast getter for all fields of a record, or None unless each field is a scalar, a
+        `Literal` or an enum.
+        """
         leaves = [member.bare for part in self.parts for member in part.members]
         is_flat = all(
             it.cls in SCALARS
@@ -116,7 +120,7 @@ class TypeShape:
         return name or repr(self.annotation)
 
     def walk(self, *, into_pydantic: bool = True) -> Iterator[TypeShape]:
-        """This shape and its parts at any depth, each once."""
+        """Yield this shape and its parts at any depth, each once."""
         seen, waiting = {self}, [self]
         while waiting:
             yield (shape := waiting.pop())
@@ -125,7 +129,9 @@ class TypeShape:
                 seen.update(new)
 
     def pair(self, data: bytes) -> Iterator[tuple[RecordField | None, TypeShape, bytes]]:
-        """Each part of this JSON for which the shape has a type, with its field if it has one."""
+        """Pair the parts of this JSON with their shapes. Yield (field or None, shape, JSON) for
+        each part whose type this shape knows.
+        """
         if self.kind is Kind.RECORD and records.is_root_model(self.cls):
             yield None, self.parts[0], data
             return
@@ -142,24 +148,28 @@ class TypeShape:
 
 
 def shape_of(annotation: Any) -> TypeShape:
-    """The shape of an annotation. What can't be evaluated is a `VALUE`, for a library to judge."""
+    """Return the shape of an annotation. One that can't be evaluated becomes a `VALUE`, which
+    msgspec or pydantic may still accept or refuse.
+    """
     return _shape(annotation, [])
 
 
 @lru_cache(maxsize=1024)
 def class_shape(cls: type) -> TypeShape:
-    """The shape of a value's class."""
+    """Return the shape of a value's class."""
     return shape_of(cls)
 
 
 def evaluate(annotation: Any, names: dict[str, Any]) -> Any:
-    """The annotation with the objects that its strings and forward references name."""
+    """Return the annotation with its strings and forward references resolved in `names`."""
     holder = SimpleNamespace(__annotations__={"it": annotation})
     return typing.get_type_hints(holder, names, include_extras=True)["it"]
 
 
 def _shape(annotation: Any, named: list[TypeShape]) -> TypeShape:
-    """`named`: the records and aliases so far, which can refer to themselves."""
+    """Build a shape. `named` has the records and aliases seen so far, so that recursive types
+    end.
+    """
     annotation = NoneType if annotation is None else annotation
     origin = typing.get_origin(annotation) or annotation
     shape = TypeShape(annotation, cls=origin if isinstance(origin, type) else None)
@@ -215,5 +225,5 @@ def _wrapped(origin: Any, args: tuple[Any, ...]) -> Any:
 
 
 def _is_alias(annotation: Any) -> bool:
-    """Whether a `type` statement, or its backport, has made it."""
+    """Return whether the annotation is an alias from a `type` statement, or from its backport."""
     return type(typing.get_origin(annotation) or annotation).__name__ == "TypeAliasType"

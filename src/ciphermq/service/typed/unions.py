@@ -1,9 +1,9 @@
 """Chooses the member of a union: by the tag, or else the only class that the JSON fits.
 
-A class doesn't fit if it would drop fields that another one takes. A member without any class, such
-as `dict`, takes what no class fits. If it stands first, it also takes what a class would lose
-fields of. Of classes that fit equally, the first is chosen if `send` would have written more fields
-for each of the others.
+A class doesn't fit if it would drop fields that another class accepts. A member without any class,
+such as `dict`, takes the JSON that no class fits. If that member is listed first, it also takes
+JSON from which every class would drop fields. Among classes that fit equally, the first is chosen
+if the JSON lacks, for each of the others, a field that `send` would have written.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ from ciphermq.service.typed.misfits import Ambiguous, Misfit
 from ciphermq.service.typed.shapes import Kind, TypeShape
 
 UNION_TRIAL_FACTOR: Final = 64  # limit
-"""How many times its own size a typed payload may be read to choose in unions without a tag."""
+"""The most that a service reads to choose among the members of unions without a tag, as a multiple
+of the payload's size.
+"""
 
 _LEAST_SIZE: Final = 64 * 1024
-"""A smaller payload gets the allowance of this size."""
+"""A payload smaller than this may be read as much as a payload of this size."""
 
 UNREAD: Final = object()
 
@@ -40,7 +42,9 @@ TAG_REMEDY: Final = (
 
 
 class Choices:
-    """The choices so far in one payload. Without them, nested trials take exponential time."""
+    """Caches the union members chosen so far in one payload. Without the cache, trying the members
+    of nested unions would take exponential time.
+    """
 
     __slots__ = ("_allowance", "made")
 
@@ -49,7 +53,12 @@ class Choices:
         self._allowance = UNION_TRIAL_FACTOR * max(len(payload), _LEAST_SIZE)
 
     def count(self, data: bytes) -> None:
-        """Each union around a part reads it again, so a sender could make that slow."""
+        """Charge one more reading of `data` to the payload's allowance, and raise if that is used
+        up.
+
+        Each enclosing union reads a part again, so a sender could otherwise make decoding very
+        slow.
+        """
         self._allowance -= len(data)
         if self._allowance < 0:
             raise Ambiguous("unions without a tag are nested too deeply")
@@ -66,7 +75,9 @@ class UnionMembers:
     def __init__(
         self, members: list[TypeShape], *, is_read_by_pydantic: bool = False, is_field: bool = False
     ) -> None:
-        """`is_field`: the union is in a class's field, so `send` has checked what arrives."""
+        """Find the members' tag. `is_field` says that the union is in a class's field, so that
+        `send` has already checked which member arrives.
+        """
         self._members = members
         self._is_field = is_field
         classes = [each for each in members if each.bare.kind is Kind.RECORD]
@@ -77,7 +88,9 @@ class UnionMembers:
             self._tags = {}
 
     def check_distinct(self) -> None:
-        """Raise `TypeError` for classes that need a tag, so that no message has to show it."""
+        """Raise `TypeError` if the classes can't be told apart without a tag, so that the mistake
+        is found before any message arrives.
+        """
         named = [it for it in self._members if it.annotation is it.cls and _needs_tag(it)]
         if len(named) > 1 and not _common_tag(named)[1]:
             raise _indistinct(named, TAG_REMEDY)
@@ -87,7 +100,7 @@ class UnionMembers:
                 continue
             is_earlier = with_classes.index(one) < with_classes.index(other)
             if is_earlier and not _may_omit_fields(other) and not _always_fits(other, one, set()):
-                continue  # the further fields of `other` tell them apart
+                continue  # the additional fields of `other` tell them apart
             if one not in self._tags:
                 raise _indistinct([one, other], TAG_REMEDY)
             raise _indistinct(
@@ -99,16 +112,19 @@ class UnionMembers:
     def choose(
         self, data: bytes, reads: Sequence[Callable[[TypeShape], Any]], choices: Choices
     ) -> tuple[TypeShape, Any]:
-        """The member that this JSON is for, and its value or `UNREAD`. Raises `Misfit`.
+        """Return the member that this JSON is for, and its value, or `UNREAD` if the caller must
+        still read it. Raises `Misfit`.
 
-        `reads` try a member. A later one is used only if no member fits with the one before.
+        Each function in `reads` tries to read a member. A later function is used only if no member
+        fits with the one before.
         """
         members, has_tag = self._by_tag(data)
         if len(members) == 1:
             return members[0], UNREAD
         choices.count(data)
         key, value = (self, hashlib.blake2b(data).digest()), UNREAD
-        # A value is not kept: equal parts would share it, and a class's hook may change it.
+        # Cache only the choice, not the value. Equal parts would share a cached value, and a
+        # class's hook may change it.
         if key not in choices.made:
             try:
                 choices.made[key], value = self._by_trial(members, data, reads, has_tag)
@@ -121,7 +137,9 @@ class UnionMembers:
         raise Misfit(*choice)
 
     def _by_tag(self, data: bytes) -> tuple[list[TypeShape], bool]:
-        """The members that the tag leaves, and whether the JSON has a tag."""
+        """Return the members that are possible given the JSON's tag, and whether the JSON has a
+        tag.
+        """
         is_null = data.strip() == b"null"
         members = [it for it in self._members if (it.bare.cls is type(None)) == is_null]
         if is_null or not self._tags:
@@ -155,7 +173,8 @@ class UnionMembers:
         first, *others = best = _best(values, data, self._is_field)
         if others and not _lacks_field(first, data):
             others = [each for each in others if not _lacks_field(each, data)]
-        # An empty list fits a list of any class, and is the same value for each.
+        # Several members may fit if they give the same value, as an empty list does for a list of
+        # any class.
         if any(difference(values[first], values[each], first) is not None for each in others):
             problem = f"fits {' and '.join(each.name for each in best)}"
             raise Ambiguous(f"{problem}, and has no `{self._tag_name}`" if self._tags else problem)
@@ -180,23 +199,25 @@ def _try_each(
 
 
 def _best(values: dict[TypeShape, Any], data: bytes, is_field: bool) -> list[TypeShape]:
-    """Of the members that have read the JSON, those that no other one fits better."""
+    """Return the best fitting of the members that could read the JSON. Several may fit equally."""
     if len(values) == 1:
         return list(values)
     if dropped := {each: set(_dropped(each, data)) for each in values if each.has_record}:
-        # In a field, a `dict` that stands first always wins, as it does in a pydantic model.
+        # In a class's field, a `dict` that is listed first always wins, as it does in a pydantic
+        # model.
         if (first := next(iter(values))) not in dropped and (is_field or all(dropped.values())):
             return [first]
         return [it for it in dropped if not any(other < dropped[it] for other in dropped.values())]
     if documents.split(data) is not None:
         return list(values)
-    # As in pydantic, text is for the first member that reads it, and 1 is an `int` if it can be.
+    # As in pydantic, text goes to the first member that can read it, and another scalar to a member
+    # of its exact type: 1 prefers `int`.
     exact = [each for each in values if type(values[each]) is type(json.loads(data)) is not str]
     return (exact or list(values))[:1]
 
 
 def _dropped(shape: TypeShape, data: bytes, place: Path = ()) -> Iterator[Path]:
-    """The fields of this JSON that the shape has no use for."""
+    """Return the fields of this JSON that the shape has no use for."""
     members = [each.bare for each in shape.members if each.has_record]
     if len(members) != 1:
         return
@@ -210,7 +231,7 @@ def _dropped(shape: TypeShape, data: bytes, place: Path = ()) -> Iterator[Path]:
 
 
 def _lacks_field(shape: TypeShape, data: bytes) -> bool:
-    """Whether this JSON lacks a field that `send` writes for every value of the shape."""
+    """Return whether this JSON lacks a field that `send` writes for every value of the shape."""
     members = [each.bare for each in shape.members if each.has_record]
     if len(members) != 1:
         return False
@@ -246,7 +267,9 @@ def _indistinct(members: list[TypeShape], remedy: str) -> TypeError:
 def _always_fits(
     sent: TypeShape, other: TypeShape, assumed: set[tuple[TypeShape, TypeShape]]
 ) -> bool:
-    """Whether `other` has a like type for each part that is sent, and needs no more."""
+    """Return whether any JSON of `sent` would also fit `other`: `other` has a matching type for
+    each part that is sent, and requires no further part.
+    """
     sent, other = sent.bare, other.bare
     if sent.annotation == other.annotation or (sent, other) in assumed:
         return True
@@ -274,7 +297,9 @@ def _always_fits(
 
 
 def _common_tag(classes: list[TypeShape]) -> tuple[str, dict[TypeShape, _Tag]]:
-    """The first `Literal` field that all these classes have, each with values of its own."""
+    """Return the name of the first `Literal` field that all these classes have with distinct
+    values, and each class's tag. Both are empty if there is no such field.
+    """
     literals = {each: dict(_literal_fields(each.bare)) for each in classes}
     for name in literals[classes[0]]:
         tags = {each: found[name] for each, found in literals.items() if name in found}

@@ -1,6 +1,6 @@
 """Writes a value's JSON: pydantic writes its own classes, and msgspec writes everything else.
 
-Running services and stored messages have this spelling, so it can't change.
+Running services and stored messages rely on this exact JSON, so it must not change.
 """
 
 from __future__ import annotations
@@ -20,19 +20,21 @@ _COLLECTIONS: Final = (list, tuple, set, frozenset)
 
 
 def write(value: Any) -> bytes:
-    """The JSON of a value. Raises `TypeError`, `ValueError` or `RecursionError` if it has none."""
+    """Return a value's JSON. Raises `TypeError`, `ValueError` or `RecursionError` if it has
+    none.
+    """
     if class_shape(value.__class__).is_pydantic_class:
         return _with_computed_fields(value, _by_pydantic(value))
     return write_part(value)
 
 
 def write_part(value: Any) -> bytes:
-    """The JSON of a value that is inside something that msgspec writes."""
+    """Return the JSON of a value that is nested in something that msgspec writes."""
     return _ENCODER.encode(_prepared(value))
 
 
 def parts_of(value: Any) -> Iterable[Any]:
-    """The values directly inside a container or a class with fields."""
+    """Return the values directly inside a container or a class with fields."""
     if names := records.field_names(value.__class__):
         return [getattr(value, name, None) for name in names]
     if isinstance(value, _COLLECTIONS):
@@ -41,13 +43,13 @@ def parts_of(value: Any) -> Iterable[Any]:
 
 
 def _by_pydantic(value: Any, *, round_trip: bool = True) -> bytes:
-    # pydantic's warnings quote values.
+    # Turn off pydantic's warnings, because they quote values.
     to_json = value.__pydantic_serializer__.to_json
     return bytes(to_json(value, by_alias=True, round_trip=round_trip, warnings=False))
 
 
 class Unwritable(TypeError):
-    """JSON has no value of some class. The text is the class's name."""
+    """A value's class can't be written as JSON. The error's text is the class's name."""
 
 
 def _write_model(value: Any) -> msgspec.Raw | str:
@@ -62,7 +64,9 @@ _ENCODER: Final = msgspec.json.Encoder(enc_hook=_write_model)
 
 
 def _prepared(value: Any) -> Any:
-    """The value with JSON in place of pydantic's dataclasses, for which msgspec calls no hook."""
+    """Return the value with each pydantic dataclass replaced by its JSON. msgspec calls no hook for
+    dataclasses, and would write them itself.
+    """
     if class_shape(value.__class__).is_pydantic_class:
         return msgspec.Raw(_write_dataclass(value)) if _is_dataclass(value) else value
     parts = parts_of(value)
@@ -90,7 +94,9 @@ def _is_dataclass(value: object) -> bool:
 
 
 def _write_dataclass(value: Any) -> bytes:
-    """Receivers know a nested pydantic dataclass as msgspec writes it, if its class reads that."""
+    """Write a nested pydantic dataclass as msgspec would, which is what receivers expect. If the
+    class can't read that JSON back, let pydantic write it.
+    """
     with suppress(TypeError):
         if _is_read_back(value, data := _ENCODER.encode(value)):
             return _with_computed_fields(value, data)
@@ -106,7 +112,9 @@ def _is_read_back(value: Any, data: bytes) -> bool:
 
 
 def _with_computed_fields(value: Any, data: bytes) -> bytes:
-    """Add computed fields, for receivers with classes of their own, if they do no harm."""
+    """Return `data` with pydantic's computed fields added, for receivers that use other classes.
+    Leave them out if the value would no longer read back.
+    """
     try:
         complete = _by_pydantic(value, round_trip=False)
         merged = _merge(value, data, complete, ignores_extra=True)
@@ -116,13 +124,15 @@ def _with_computed_fields(value: Any, data: bytes) -> bytes:
 
 
 def _merge(value: Any, data: bytes, complete: bytes, *, ignores_extra: bool) -> bytes:
-    """`data` with the computed fields of `complete`, for each class that ignores extra fields."""
+    """Return `data` with the computed fields from `complete` added, in each class that ignores
+    extra fields.
+    """
     if data == complete:
         return data
     cls = type(value)
     if records.is_root_model(cls):
         return _merge(value.root, data, complete, ignores_extra=ignores_extra)
-    # A plain dataclass has the settings of the model around it.
+    # A plain dataclass inherits the settings of the model around it.
     if (config := records.pydantic_config(cls)) or records.is_pydantic(cls):
         ignores_extra = config.get("extra") in (None, "ignore")
     ours, theirs = documents.split(data), documents.split(complete)
@@ -141,7 +151,7 @@ def _merge(value: Any, data: bytes, complete: bytes, *, ignores_extra: bool) -> 
 
 
 def _by_key(value: Any, keys: Iterable[str]) -> dict[str, Any]:
-    """The parts of a value by their keys in JSON."""
+    """Return the parts of a value by their keys in JSON."""
     if isinstance(value, Mapping):
         return dict(zip(keys, value.values(), strict=False))
     found = dict(zip(records.field_names(value.__class__), parts_of(value), strict=False))
