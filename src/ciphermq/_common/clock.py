@@ -1,7 +1,7 @@
 """Clocks: the time of day, a steady clock that never jumps, and another machine's clock.
 
-The core reads every clock through `source`, so a simulation can control time by replacing that one
-name.
+CipherMQ's core reads every clock through `source`, so a simulation can control time by replacing
+that one name.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ class _Watch(UnstoppedThread):
         super().__init__(name="ciphermq debugger watch", daemon=True)
         self.ended = threading.Event()
         self.resumed_at = -math.inf
-        """When the last stop ended, or infinity during a stop."""
+        """When the debugger last let the process continue, or infinity while it is stopped."""
 
     def run(self) -> None:
         while not self.ended.wait(_INTERVAL):
@@ -137,7 +137,8 @@ def _collector_paused() -> Iterator[None]:
 
     Python 3.11 can collect while it makes the object for a frame. A finaliser may then let the
     frame's thread return from that frame, and the interpreter crashes. Later versions never collect
-    at that point. The lock keeps one service's watch from ending the pause of another.
+    at that point. Each service has its own watching thread, and the lock keeps one of them from
+    enabling the collector while another still needs it off.
     """
     with _pausing:
         pauses = sys.version_info < (3, 12) and gc.isenabled()

@@ -46,7 +46,10 @@ def make_private_directory(path: Path) -> None:
 
 
 def make_data_directory(path: Path) -> None:
-    """Like `make_private_directory`, but the umask decides who may enter missing parents."""
+    """Create `path`, accessible only to its owner, and create any missing parent directories.
+
+    Unlike in `make_private_directory`, the new parents get the umask's usual permissions.
+    """
     missing = _missing(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     ownership.make_directory(path, _PRIVATE_DIRECTORY)
@@ -153,7 +156,8 @@ def new_directory(path: Path) -> Iterator[Path]:
     synced = _incomplete.isdisjoint(path.parents)
     _incomplete.add(temporary)
     try:
-        # If locking is unsupported, `remove_abandoned` can't lock or delete it either.
+        # The lock keeps `remove_abandoned` from deleting the temporary directory. Ignore a file
+        # system without locks, because `remove_abandoned` deletes only what it has locked.
         with suppress(OSError):
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield temporary
@@ -181,7 +185,7 @@ def remove_abandoned(parent: Path, target: str | None = None) -> None:
     """Delete the unfinished directories in `parent` that no process is filling any more.
 
     They may hold private keys. Earlier releases did not put `_INCOMPLETE` in the names, so their
-    directories are recognised only if they were meant to become `target`.
+    directories are recognised only if their final name was to be `target`.
     """
     with suppress(OSError):
         for each in filter(is_incomplete, list(parent.iterdir())):

@@ -49,7 +49,7 @@ async def as_in_async_request(call: Awaitable[T]) -> T:
 
 
 def close_all() -> None:
-    """Close this thread's connections before it ends, except those inside an atomic block."""
+    """Close the connections of a thread that is about to end, except those in an atomic block."""
     _each_except([it for it in of_this_thread() if it.in_atomic_block], lambda it: it.close())
 
 

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 class Seam(Generic[T]):
-    """A place in the core at which extensions register objects of the type `T` under keys."""
+    """A place in the core at which extensions register objects of the type `T` by name."""
 
     def __init__(self, name: str) -> None:
         self.name = name

@@ -153,8 +153,8 @@ class _SwitchTracer:
         if newer is self:
             greenlet.settrace(self._previous)
             return
-        # Other loops have installed their tracers while this loop was blocked. So unlink this
-        # tracer from the middle of the chain.
+        # Other event loops have installed their greenlet tracers while this loop was blocked. So
+        # unlink this tracer from the middle of the chain.
         while isinstance(newer, _SwitchTracer):
             if newer._previous is self:
                 newer._previous = self._previous

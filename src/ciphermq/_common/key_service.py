@@ -21,7 +21,7 @@ from ciphermq._common import clock, limits, textfile
 from ciphermq.errors import KeyServiceFailed
 
 KEY_SERVICE_TIMEOUT: Final = 30.0  # limit
-"""Seconds in which a command must print a secret and end."""
+"""Timeout in seconds of the user's shell command that fetches a secret from a key service."""
 
 MAX_KEY_SERVICE_OUTPUT: Final = 64 * limits.KIB  # limit
 """How much a key service's command may print to each of standard output and standard error."""
@@ -147,8 +147,8 @@ def _killed_if_we_die(group: int, setting: str) -> Iterator[None]:
         try:
             yield
         finally:
-            # Kill the guard before its pipe closes. Otherwise it would kill a background agent that
-            # the command has started.
+            # Kill the second shell before its pipe closes. Otherwise it would kill the process
+            # group, including any background agent that the command has started.
             guard.kill()
 
 

@@ -18,7 +18,7 @@ from ciphermq._common.threads import in_daemon_thread
 from ciphermq.errors import KeyServiceFailed
 
 KEY_SERVICE_CHECK: Final = 3600.0  # limit
-"""How often a process runs its commands for secrets again, to learn of an outage."""
+"""How often a process reruns the commands that fetch its secrets, to notice an outage."""
 
 KEY_SERVICE_RETRY: Final = 60.0  # limit
 """Seconds before a failed check of the key service is repeated. Only the second failure raises an

@@ -40,8 +40,11 @@ MAX_CLIENT_ID: Final = 64
 """Length of a client id. X.520 allows no more characters in a certificate's CN."""
 
 MAX_HEADER_P: Final = 4 * KIB
-"""Size of a batch's header P, which names the receivers. It always fits 32 client ids, or 23 group
-names of the greatest length. Released programs enforce this limit."""
+"""Size of a batch's readable header (P in the format), which names the receivers.
+
+It always fits 32 client ids, or 23 group names of the greatest length. Released programs enforce
+this limit.
+"""
 
 MAX_PROPERTIES: Final = 16 * KIB
 """Encoded size of one message's headers and content type."""
@@ -59,7 +62,7 @@ CLOCK_SKEW: Final = 300
 # --- key records and certificates ------------------------------------------------------------
 
 MAX_KEY_RECORD_LIFETIME: Final = 365 * DAY
-"""How long a key record can be valid: no longer than a certificate."""
+"""How long a key record, a signed public key, can be valid: no longer than a certificate."""
 
 MAX_KEY_RECORD: Final = 16 * KIB
 """Size of a key record, which holds a public key (1,216 bytes with ML-KEM), a certificate chain and
@@ -115,8 +118,10 @@ V1_WINDOW: Final = 1000
 # --- frames and connections ------------------------------------------------------------------
 
 MAX_LISTING: Final = 1000
-"""Rows in the answer to one LIST, so that it fits a small frame. A client asks for the next
-page."""
+"""Rows in the answer to one LIST request, so that it fits a small frame.
+
+A client asks for the next page.
+"""
 
 NETWORK_BUFFER: Final = 256 * KIB
 """Buffer for one read of encrypted bytes from the network. The connections of an event loop share
@@ -203,8 +208,10 @@ DEFAULT_PREFETCH: Final = 4096
 """Default number of unacked messages that a consumer may hold: a few full batches."""
 
 MAX_CREDIT: Final = 1 << 31
-"""The most credit that a consumer can have. It fits the protocol's integers even after further
-credit is added."""
+"""The most credit that a consumer can have, which is how many more messages it may be sent.
+
+It fits the protocol's integers even after further credit is added.
+"""
 
 MAX_PUBLISH_WINDOW: Final = 64
 """Unconfirmed batches of one connection: 64 MiB at most."""
@@ -230,7 +237,7 @@ MAX_QUEUE_TRIES: Final = 1_000_000
 """The most delivery attempts that a queue can allow. With back-off they take two years."""
 
 MAX_PEEK: Final = 100
-"""Batches in the answer to one PEEK. Each is read from disk."""
+"""Batches in the answer to one PEEK request. Each is read from disk."""
 
 REPLY_QUEUE_UNUSED: Final = 600
 """Seconds after which a reply queue without a consumer is deleted. A client that has lost its
@@ -294,7 +301,7 @@ HTTP_METRIC_SLICE: Final = 250
 less than 2 ms."""
 
 HTTP_HISTORY: Final = 360
-"""Samples in each line of the page's charts."""
+"""Samples in each line of the charts on the operators' page."""
 
 HTTP_ROWS: Final = 200
 """Rows in one page of a table on the operators' page: more than anybody reads. Other rows can be
@@ -328,7 +335,7 @@ REQUEST_TIMEOUT: Final = 30.0
 """Timeout for the broker's answer to a request, on a connection that works."""
 
 SEND_TIMEOUT: Final = 60.0
-"""Timeout from `send` to the confirm. A broker can restart in that time."""
+"""Timeout from `send` until the broker confirms the message. A broker can restart in that time."""
 
 RECONNECT_BACKOFF_INITIAL: Final = 0.1
 """Delay after the first failed attempt to connect. Each further failure doubles it."""
@@ -347,9 +354,12 @@ SEND_WINDOW: Final = 16
 few group commits of the journal, and few enough that a killed sender has little to resend."""
 
 SEND_BATCH: Final = COMMON_PLAINTEXT - MAX_PROPERTIES
-"""Bytes that a sender puts into one batch while more messages are waiting. This is the largest size
-that leaves space for a CRL. Each batch costs keys, signatures and a sync, so batches of half the
-size would cost sender, broker and receiver a fifth more."""
+"""Bytes that a sender puts into one batch while more messages are waiting.
+
+This is the largest size that leaves space for a CRL that travels with the batch. Each batch costs
+keys, signatures and a sync, so batches of half the size would cost sender, broker and receiver a
+fifth more.
+"""
 
 PREFETCH_BYTES: Final = 32 * MIB
 """Sealed bytes that a receiver prefetches into memory. To stay near this size, the receiver adapts

@@ -30,7 +30,10 @@ def is_installed() -> bool:
 
 @cache
 def warn_once() -> None:
-    """Log that CipherMQ is creating tables which the old Alembic's autogenerate would drop."""
+    """Warn that `alembic revision --autogenerate` would drop the tables that CipherMQ creates.
+
+    Alembic before 1.18 can't load the plug-in that hides these tables from it.
+    """
     _log.warning(
         "CipherMQ creates its tables in a database that Alembic manages, and this Alembic's "
         "autogenerate would drop them with their messages",

@@ -80,5 +80,5 @@ def _is_of_a_service(path: Path) -> bool:
 
 def _hand_over(descriptor: int, directory: int) -> None:
     status = os.fstat(directory)
-    with suppress(OSError):  # in a container or on NFS, even root may not be allowed to
+    with suppress(OSError):  # in a container or on NFS, even root may be refused
         os.fchown(descriptor, status.st_uid, status.st_gid)

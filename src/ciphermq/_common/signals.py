@@ -42,7 +42,7 @@ def stopping_on_signals(stop: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def noticing_signals(notice: Callable[[int], object]) -> Iterator[None]:
-    """Call `notice` at each signal that asks a server to end, and then the server's own handler.
+    """When a signal asks a server to end, call `notice` and then the server's own handler.
 
     A signal without a handler keeps its effect. Outside of the main thread this does nothing.
     """
@@ -115,7 +115,9 @@ os.register_at_fork(
 
 @contextmanager
 def handling_then_ignoring(number: int, callback: Callable[[], object]) -> Iterator[None]:
-    """Call `callback` on the running uvloop at each signal `number`, and ignore it after the block.
+    """Call `callback` in the running uvloop whenever the signal `number` arrives in the block.
+
+    After the block, the signal is ignored.
 
     This is for a signal that must never end the process. The loop's own `add_signal_handler` won't
     do: removing that handler, or closing the loop, restores the default action.

@@ -108,14 +108,15 @@ def open_text(path: Path) -> io.TextIOWrapper:
 
 
 def why_none(error: UnicodeDecodeError) -> str:
-    """Explain why `decode` refused a file, with the line."""
+    """Explain why `decode` refused a file, with the number of the faulty line."""
     line = error.object[: error.start].count(b"\n") + 1
     return f"line {line} is not UTF-8 text: save the file as UTF-8"
 
 
 def toml_slip(text: str, error: Exception) -> str:
-    """Return a hint at the usual mistake in the faulty line of the TOML `text`, to end an error
-    message.
+    """Guess the mistake in the faulty line of the TOML `text`, and return a hint or "".
+
+    The hint is worded to be appended to an error message.
 
     The hint never quotes the line, which may contain a password.
     """

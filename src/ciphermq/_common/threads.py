@@ -106,7 +106,8 @@ class Threads(Executor):
             try:
                 thread.start()
             except RuntimeError:
-                # The interpreter is exiting and starts no more threads, so do the work in this one.
+                # The interpreter is exiting and starts no more threads, so do the work in the
+                # calling thread.
                 if not self._threads:
                     self._run_queued_jobs()
                 return

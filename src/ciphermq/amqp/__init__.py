@@ -32,7 +32,7 @@ _MODULES: Final = {
 
 def __getattr__(name: str) -> Any:
     # Import the classes on first use. Every proxy imports `field_table` and `limits` from this
-    # package, but only a proxy with sealing rules should load the rest.
+    # package, but only a proxy that is configured to encrypt messages should load the rest.
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = globals()[name] = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -57,8 +57,9 @@ class Directory:
     def __init__(self, identity: Identity, source: RecordSource) -> None:
         self.identity = identity
         self.generation = 0
-        """A counter that grows when the identity or a known group changes. It is part of
-        `state`.
+        """A counter that grows when the identity's files or a cached group record change.
+
+        It is part of `state`.
         """
         self.expiry = ExpiryWatch(identity, exported=not isinstance(source, BrokerRecords))
         self._source = source
@@ -69,7 +70,7 @@ class Directory:
 
     @property
     def state(self) -> object:
-        """A value that changes whenever earlier checks have to be repeated.
+        """A value that changes whenever cached key records and keys must be verified again.
 
         The value includes the CRLs themselves, because they can change without this directory's
         knowledge. A client or another directory with the same identity can install them, and so can
@@ -105,7 +106,7 @@ class Directory:
                 self.expiry.note_record(name, self._source.record(name))
 
     def _renew_own_record(self) -> None:
-        """Keep the identity's exported record up to date, if the source is a folder.
+        """Keep the identity's own key record up to date, if the records come from a folder.
 
         If the source is a broker, `_install_crls` has already done this. A web server can't be
         written to.
@@ -129,10 +130,12 @@ class Directory:
             self._renewal_failing = False
 
     def refresh_groups(self) -> None:
-        """Fetch the records of the known groups again, so that data keys are replaced when a member
-        is removed.
+        """Fetch the records of the cached groups again, to notice when a member is removed.
 
-        A failure is only logged, and the cached record stays valid for its usual time."""
+        The data keys, which encrypt the messages, are then replaced.
+
+        A failure is only logged, and the cached record stays valid for its usual time.
+        """
         for name, known in self._known.copy().items():
             try:
                 if ids.group_owner(name) and (record := self._source.record(name)) != known.record:
@@ -154,8 +157,8 @@ class Directory:
             except RevocationListStale:
                 continue  # the CRL is older than ours, is another CA's, or is unusable
             except Exception:
-                # A newer CRL exists but can't be stored. Invalidate the data keys, because none may
-                # be used until the CRL is installed.
+                # A newer CRL exists but can't be stored. Invalidate the keys that encrypt messages,
+                # because none may be used until the CRL is installed.
                 self.generation += 1
                 raise
 
@@ -291,7 +294,7 @@ class Directory:
             member = group.member(identity.name)
             if member is not None and member.secret is not None:
                 if member.secret.key_id not in identity.keyring:
-                    # A new key period has begun, or another process has created the key.
+                    # The identity's key may have been rotated, perhaps by another process.
                     identity.keys.reload()
                 own = identity.keyring.find(member.secret.key_id)
                 opened = open_keys(group, identity.name, member.secret, own)
@@ -300,7 +303,8 @@ class Directory:
         former = self._known.get(name, found)
         self._known[name] = found
         if ids.group_owner(name) and (former.key, former.members) != (key, found.members):
-            # Replace the data keys in use, because a removed member can open them.
+            # The group's key or members have changed. Replace the keys that encrypt messages,
+            # because a removed member can decrypt those in use.
             self.generation += 1
         return found
 

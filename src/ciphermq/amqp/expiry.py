@@ -41,7 +41,7 @@ class Expiry(NamedTuple):
     name: str
     """The client, the group, or the id of a CRL's CA."""
     title: str
-    """The name to use for it in a warning, such as "the key record of 'bob'"."""
+    """How a warning names the record, CRL or certificate, such as "the key record of 'bob'"."""
     end_ms: int
     notice_ms: int
     """How long before the expiry the warnings begin."""
@@ -76,8 +76,10 @@ class ExpiryWatch:
         return [*self._own, *(self._records[name] for name in names if name in self._records)]
 
     def is_due(self, name: str) -> bool:
-        """Return whether the record should be fetched for `note_record`. A record that expires soon
-        is always due, so that its renewal shows at once."""
+        """Return whether the key record of `name` should be fetched again to check its expiry.
+
+        A record that expires soon is fetched every time, so that its renewal shows at once.
+        """
         known, now = self._records.get(name), now_ms()
         if known is None or known.warning(now):
             return True
@@ -113,8 +115,8 @@ class ExpiryWatch:
     def record_error(self, name: str, error: KeyRecordExpired) -> KeyRecordExpired:
         """Return the error to raise for an expired record.
 
-        The advice in `error` assumes a broker. For exported records, return an error that also
-        mentions the export.
+        The advice in `error` assumes a broker. If the records come from a folder or a web server,
+        return an error that also says to export them again.
         """
         known, now = self._records.get(name), now_ms()
         if not self._exported or known is None or now < known.end_ms:
@@ -122,8 +124,9 @@ class ExpiryWatch:
         return KeyRecordExpired(known.warning(now))
 
     def crl_error(self, error: RevocationListStale) -> RevocationListStale:
-        """Return the error to raise for an unusable CRL. For exported records, it says how to
-        export a new CRL.
+        """Return the error to raise for an unusable CRL.
+
+        If the records come from a folder or a web server, the error says how to export a new CRL.
         """
         now = now_ms()
         for crl in self._identity.verifier.revocation_lists:
@@ -140,7 +143,8 @@ class ExpiryWatch:
             self._warned_ms[subject] = now
             _log.warning(warning)
 
-    # The remedies are short, because AMQP cuts the reason for closing a channel to 255 bytes.
+    # The advice in the following methods is short, because AMQP cuts the reason for closing a
+    # channel to 255 bytes.
 
     def _record_remedy(self, name: str) -> str:
         owner = ids.group_owner(name)
@@ -167,7 +171,8 @@ class ExpiryWatch:
     def _crl_expiry(self, crl: RevocationList) -> Expiry:
         end_ms = crl.next_update_ms
         notice_ms = dates.crl_notice_ms(crl.this_update_ms, end_ms)
-        # Exported records need no broker, and `ca renew` fails without one.
+        # Suggest `ca crl` if the records come from a folder or a web server. Such a deployment may
+        # have no CipherMQ broker, and `ca renew` fails without one.
         command = "ca crl" if self._exported or crl.grace_days is None else "ca renew"
         remedy = f"run `ciphermq {command}` where the CA is"
         if self._exported:

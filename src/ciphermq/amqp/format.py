@@ -5,8 +5,9 @@
     body  = "CMQA" | u8 version | u8 flags | u32 length | key batch | u32 clock | u64 number
             | ciphertext | signature | u16 length of the signature
 
-The key batch is an ordinary sealed batch. The messages' key is derived from its session key and a
-hash of the whole batch. A receiver of the batch knows the session key too. The hash keeps that
+The *data key* is the symmetric key that encrypts the messages. The *key batch* carries it to the
+receivers, and is an ordinary sealed batch. The data key is derived from the batch's session key and
+a hash of the whole batch. A receiver of the batch knows the session key too. The hash keeps that
 receiver from attaching the messages to a batch of its own, and so posing as their sender.
 
 This module has no clock and no files: callers give it times and keys.
@@ -30,14 +31,19 @@ from ciphermq._common import limits
 from ciphermq.errors import BatchError, BodyRefused, MalformedBatch, UnsupportedVersion
 
 AMQP_KEY_LIFETIME: Final = 900
-"""How long, in seconds, a sender of sealed AMQP messages uses a data key. A receiver that is
-removed from a rule elsewhere can keep reading for that long."""
+"""How long, in seconds, a sender of sealed AMQP messages uses one encryption key (data key).
+
+A receiver that is removed from a rule elsewhere can keep reading for that long.
+"""
 
 AMQP_KEY_MESSAGES: Final = 2**24
-"""Maximum messages for one data key."""
+"""Maximum messages that are encrypted with one data key (the sender's current AES key)."""
 
 AMQP_KEY_BATCH: Final = 64 * limits.KIB
-"""Maximum size of the sealed batch that carries a data key. With 32 receivers it has 40 KiB."""
+"""Maximum size of the sealed batch that carries the messages' key to the receivers.
+
+With 32 receivers it has 40 KiB.
+"""
 
 
 MAGIC: Final = b"CMQA"
@@ -61,7 +67,7 @@ _KEY_ID_SIZE: Final = 16
 
 
 class MessageKey(NamedTuple):
-    """The messages' key, derived from a key batch and its session key."""
+    """The AES-GCM key of many messages, derived from the sealed batch that each of them carries."""
 
     cipher: AESGCM
     key_id: bytes
@@ -69,7 +75,7 @@ class MessageKey(NamedTuple):
 
 
 def new_session_key(size: int) -> bytes:
-    """Return a new random session key for a key batch."""
+    """Return a new random secret, from which `derive` makes the key that encrypts messages."""
     return secrets.token_bytes(size)
 
 
@@ -175,7 +181,10 @@ def is_sealed(body: bytes) -> bool:
 
 
 def head_of(body: bytes) -> bytes:
-    """Return the head, which all bodies under one key share. Raises `MalformedBatch`."""
+    """Return the prefix that all bodies under one key share: the header and the sealed key.
+
+    Raises `MalformedBatch`.
+    """
     if len(body) < _HEAD.size:
         raise MalformedBatch("the message ends within its head")
     _, version, flags, length = _HEAD.unpack_from(body)
@@ -187,12 +196,12 @@ def head_of(body: bytes) -> bytes:
 
 
 def key_batch_of(head: bytes) -> bytes:
-    """Return the key batch that a message's head contains."""
+    """Return the sealed batch that carries the messages' key, from the result of `head_of`."""
     return head[_HEAD.size :]
 
 
 def is_signed(head: bytes) -> bool:
-    """Whether the messages with this head have signatures of their own."""
+    """Return whether the messages that begin with `head` have signatures of their own."""
     return bool(head[5] & SIGNED)
 
 

@@ -7,7 +7,9 @@ from typing import Final
 from ciphermq._common.limits import DAY, MIB
 
 AMQP_REFRESH: Final = 30.0
-"""How often a sealing proxy looks for renewed certificates, CRLs and group records, in seconds."""
+"""How often a proxy that encrypts messages looks for renewed certificates, CRLs and group records,
+in seconds.
+"""
 
 AMQP_MAX_AGE: Final = 30 * DAY
 """The default maximum age of a sealed AMQP message. Older messages are refused."""

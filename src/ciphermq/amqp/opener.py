@@ -1,4 +1,8 @@
-"""Opens messages from RabbitMQ under one consume rule."""
+"""Verifies and decrypts messages from RabbitMQ, for one queue's accepted senders and rules.
+
+A *rule* is a name under which a publisher seals messages. A *data key* is the symmetric key with
+which a publisher encrypts many messages. Each message carries that key, sealed for the receivers.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +40,16 @@ from ciphermq.errors import (
 from ciphermq.protocol import envelope
 
 AMQP_KEY_SPAN: Final = 3600
-"""The most seconds by which a message may be younger than its data key. So a leaked key can't be
-used to forge messages with later times.
+"""The most seconds by which a message may be younger than the key that encrypts it.
+
+So a leaked key can't be used to forge messages with later times.
 """
 
 AMQP_KNOWN_KEYS: Final = 1024
-"""Maximum data keys that a consumer caches for a queue. Each takes 2 KiB or more."""
+"""Maximum data keys (senders' AES keys) that a consumer caches for a queue.
+
+Each takes 2 KiB or more.
+"""
 
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
@@ -72,8 +80,9 @@ class ReceivedAmqp(NamedTuple):
 
     body: bytes
     properties: dict[str, Any]
-    """The published properties, plus RabbitMQ's own headers,
-    ``x-ciphermq-id`` and ``x-ciphermq-sender``.
+    """The properties as they were published, with the headers that RabbitMQ adds.
+
+    A sealed message also has CipherMQ's headers ``x-ciphermq-id`` and ``x-ciphermq-sender``.
     """
     id: str
     """An id that only duplicates share, even across senders. Empty if the message was not
@@ -96,7 +105,7 @@ class OpenedEncoded(NamedTuple):
 
 
 class KnownKey(NamedTuple):
-    """A data key that passed every check of a rule."""
+    """A data key (a sender's AES key for many messages) that this opener has accepted."""
 
     key: MessageKey
     head_size: int
@@ -111,10 +120,10 @@ class KnownKey(NamedTuple):
 
 
 class _KeyCache:
-    """The data keys that were checked in one state of the directory.
+    """The data keys (senders' AES keys) verified under the current CRLs and key records.
 
-    When that state changes, the whole cache is replaced. So a thread whose checks began before a
-    revocation adds its key only to the old cache.
+    When those change (see `Directory.state`), the whole cache is replaced. So a thread whose checks
+    began before a revocation adds its key only to the old cache.
     """
 
     __slots__ = ("expires", "keys", "last", "state")
@@ -129,8 +138,9 @@ class _KeyCache:
 class AmqpOpener:
     """Opens the messages of one RabbitMQ queue, or of several with the same rule.
 
-    The first message under each data key needs the identity's private key, and perhaps key records
-    from their source. Each further one costs one decryption. Threads may share an opener.
+    A publisher encrypts many messages with one data key. The first message under each such key
+    needs the identity's private key, and perhaps key records from their source. Each further one
+    costs one decryption. Threads may share an opener.
 
     Args:
         identity: The consumer's identity, its name, or its directory.
@@ -248,7 +258,7 @@ class AmqpOpener:
         return property_list.plain(outer)
 
     def find(self, body: bytes) -> KnownKey | None:
-        """Internal: look up a message's data key in the cache, without waiting.
+        """Internal: look in the cache for the key that decrypts a message, without waiting.
 
         Returns the key, or None if `learn` has to check it first. Raises `MalformedBatch`.
         """
@@ -264,7 +274,7 @@ class AmqpOpener:
         return known
 
     def knows(self, head: bytes, known: KnownKey) -> bool:
-        """Internal: check that a data key is still in the cache.
+        """Internal: check that a data key (a sender's AES key) is still in the cache.
 
         `known` is the key that `find` returned for `head`. Returns whether `find` would return it
         again.
@@ -273,7 +283,7 @@ class AmqpOpener:
         return not self._is_stale(cache) and cache.keys.get(head) is known
 
     def times(self, known: KnownKey) -> tuple[int, int]:
-        """Internal: compute the range of send times that are acceptable now under a data key.
+        """Internal: compute the range of send times that are acceptable now with the key `known`.
 
         Returns the earliest and the latest time, in milliseconds since 1970.
         """
@@ -284,7 +294,7 @@ class AmqpOpener:
         return earliest, min(created + _SPAN_MS, now + _SKEW_MS)
 
     def learn(self, body: bytes) -> KnownKey:
-        """Internal: verify and open a message's data key, and cache it for five minutes.
+        """Internal: verify and decrypt the key inside a message, and cache it for five minutes.
 
         The cache expires because certificates, CRLs, records and groups can change. This method may
         wait for key records or a hardware token. Returns the key. Raises `BatchError`,
@@ -339,7 +349,7 @@ class AmqpOpener:
     def open_encoded(
         self, known: KnownKey, body: bytes, outer: bytes, reported: bytes
     ) -> OpenedEncoded:
-        """Internal: open a sealed body whose data key is known.
+        """Internal: open a sealed body with its key, which `find` or `learn` has returned.
 
         Returns the message in AMQP's encoding. Raises `BatchError`.
         """
@@ -368,7 +378,7 @@ class AmqpOpener:
         if queue is None or route[0] or route == self._direct_route or route in self._warned:
             return
         _, addressee = amqp_format.split_route(route)
-        # A name chosen by RabbitMQ identifies only the kind of queue.
+        # If RabbitMQ has generated the queue names, compare only their fixed prefixes.
         if amqp_format.without_chosen_part(addressee) == amqp_format.without_chosen_part(queue):
             return
         if property_list.copied_to(properties, queue.encode()):
@@ -385,8 +395,8 @@ class AmqpOpener:
             )
 
     def _note_moved(self, route: bytes, reported: bytes) -> bytes:
-        """Return the headers that mark a message which arrived by another route than the sealed
-        one. Raises `MessageMoved` if the rule forbids that.
+        """Return the headers for a message that RabbitMQ reports with another route than its sender
+        named. Raises `MessageMoved` if `unchanged` forbids that.
         """
         sealed, delivered = amqp_format.split_route(route), amqp_format.split_route(reported)
         if self._unchanged:
@@ -397,7 +407,7 @@ class AmqpOpener:
         return property_list.reported_routing(*delivered)
 
     def _is_stale(self, cache: _KeyCache) -> bool:
-        """Return whether the cache is out of date, so that each data key must be checked again."""
+        """Return whether the cache is out of date, so that each key must be verified again."""
         return time.monotonic() > cache.expires or cache.state != self._directory.state
 
     def _verify(self, batch: bytes, receiver: str) -> VerifiedBatch:

@@ -24,8 +24,8 @@ ID: Final = b"x-ciphermq-id"
 SENDER: Final = b"x-ciphermq-sender"
 REASON: Final = b"x-ciphermq-reason"
 UNPROVED: Final = b"x-ciphermq-unproved"
-"""A header that lists, joined by commas, the values that RabbitMQ's interceptors have added to a
-delivery. The seal doesn't cover them.
+"""A header that lists, joined by commas, the values that RabbitMQ's message interceptors (a broker
+setting) have added to a delivery, such as a timestamp. The seal doesn't cover them.
 """
 _OWN: Final = re.compile(rb"x-ciphermq-", re.IGNORECASE)
 """The prefix of headers that only the program which opens a message may set. It is matched in any
@@ -46,7 +46,7 @@ _REPORTED: Final = re.compile(
 republishes a message, they are also sent unencrypted, because RabbitMQ uses them to detect cycles.
 """
 _STAMPS: Final = frozenset({b"timestamp_in_ms", b"x-routed-by"})
-"""Headers that RabbitMQ's interceptors add, together with the timestamp property."""
+"""Headers that RabbitMQ's message interceptors (a broker setting) add, as they add a timestamp."""
 _FILTER: Final = b"x-stream-filter-value"
 _SPECIAL: Final = re.compile(
     rb"x-(death|first-|last-|deliv|acqui|strea|recei|shove)|(?i:x-ciph)|BCC"
@@ -156,7 +156,7 @@ def _steps(flags: int) -> tuple[int, ...]:
 
 
 _SEEN_OUTSIDE: Final = _REPLY_TO | _EXPIRATION | _USER_ID
-"""Properties that need special handling, so that a list with one of them takes the slow path."""
+"""Properties that need special handling. A list with one of them must be split in full."""
 _BYTES: Final = _DELIVERY_MODE | _PRIORITY
 """The one-byte properties, which follow the headers."""
 
@@ -222,8 +222,8 @@ _ORDINARY: Final = {
     flags: (flags | _CONTENT_TYPE).to_bytes(2, "big") + _PLAIN[_CONTENT_TYPE]
     for flags in (0, _DELIVERY_MODE, _PRIORITY, _BYTES)
 }
-"""The start of the list that `outside` returns on its fast path, by the one-byte properties that
-are set.
+"""The precomputed start of the unencrypted property list that `outside` returns for an ordinary
+message. The key says which of the delivery mode and the priority are set.
 """
 
 
@@ -240,8 +240,8 @@ def _reports_nothing(outer: bytes) -> bool:
 
 def _in_parts(sealed: bytes) -> tuple[bytes, bytes, bytes] | None:
     """Split a sealed property list into the part before its headers, the headers, and the part
-    after them. Return None if it needs the slow path, because some value must come from RabbitMQ.
-    Raises `ValueError`.
+    after them. Return None if the list must be split in full, because some value must come from
+    RabbitMQ. Raises `ValueError`.
     """
     start, end = _layout(sealed)
     flags = sealed[0] << 8 | sealed[1]
@@ -296,7 +296,7 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
     table = b"".join((table, reported, added))
     values[_HEADERS] = len(table).to_bytes(4, "big") + table
     if values.get(_USER_ID) != reports.get(_USER_ID):
-        # RabbitMQ has validated only the unencrypted user id, and the sealed one differs.
+        # RabbitMQ has validated only the unencrypted user id. So drop a sealed one that differs.
         values.pop(_USER_ID, None)
     if _EXPIRATION in values and _EXPIRATION not in reports:
         # RabbitMQ removes the expiration from dead letters, so that they don't expire again.
@@ -309,9 +309,10 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
 
 
 def _reported(outer: bytes, sealed: bytes) -> tuple[bytes, list[str]]:
-    """Return the encoded headers that the consumer gets from RabbitMQ's `outer` table, and the
-    names of those that interceptors added. None of them replaces a header in the `sealed` table.
-    Raises `ValueError`.
+    """Select the headers that RabbitMQ has set in the unencrypted table `outer`, for the consumer.
+
+    Return them encoded, together with the names of those that are in `_STAMPS`. A header is left
+    out if the publisher's `sealed` table has one of the same name. Raises `ValueError`.
     """
     check_table(outer)
     found = {f.name: f for f in _fields(outer) if f.name in _STAMPS or _REPORTED.fullmatch(f.name)}
@@ -411,8 +412,10 @@ def id_field(key_id: bytes) -> bytes:
 
 
 def reported_routing(exchange: str, routing_key: str) -> bytes:
-    """Encode the headers that give the exchange and routing key that RabbitMQ reports. They are
-    added when these differ from the sealed ones.
+    """Encode two headers with the exchange and the routing key that RabbitMQ has reported.
+
+    A delivery gets these headers if the reported route differs from the route that the sender
+    sealed.
     """
     return b"".join(
         (

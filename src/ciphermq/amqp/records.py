@@ -1,4 +1,4 @@
-"""Where key records come from: a folder, a web server, or a CipherMQ broker.
+"""Where key records (signed public keys) come from: a folder, a web server, or a CipherMQ broker.
 
 No source is trusted, and none needs to be, because every record is signed by its owner. But a
 source can withhold a record, or serve an old one to a client that has never seen a newer one.
@@ -118,7 +118,8 @@ class FolderRecords:
         if not path.exists():
             return False
         record = identity.key_record(now_ms())
-        if record == self.record(identity.name):  # a read-only identity could not take the lock
+        # Check before locking, because an identity in a read-only directory can't take the lock.
+        if record == self.record(identity.name):
             return False
         # The workers of a proxy do this at the same time. Without the lock, an earlier version
         # could overwrite a later one, which senders would then refuse as a rollback.
@@ -288,7 +289,8 @@ def _crls_of_others(identity: Identity, path: Path) -> list[bytes]:
 def _source_crls(read: Callable[[str], bytes | None]) -> Sequence[bytes]:
     """Return a source's CRLs, the postdated ones last. `read` returns the content of a file."""
     found = list(_published_crls(read(CRL_FILE)))
-    # The file rarely exists, and some web servers answer 403 for a missing file. So ignore errors.
+    # The file of postdated CRLs rarely exists, and some web servers answer 403 for a missing file.
+    # So ignore errors.
     with suppress(CipherMQError):
         found += _crls_in(read(_POSTDATED_FILE))
     return tuple(found)

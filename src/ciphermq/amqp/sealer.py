@@ -1,4 +1,8 @@
-"""Seals messages for RabbitMQ under one publish rule."""
+"""Encrypts messages for RabbitMQ, for one set of receivers.
+
+The messages are sealed under a *rule*, a name that their consumers must accept. They are encrypted
+with a *data key*, a symmetric key that is sealed for the receivers and replaced regularly.
+"""
 
 from __future__ import annotations
 
@@ -27,15 +31,23 @@ from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import SESSION_KEY_SIZE
 
 AMQP_KEY_RENEWAL: Final = 600
-"""The age in seconds at which a data key's successor is made. The old key is used meanwhile."""
+"""The age in seconds at which a sender starts to replace the key that encrypts its messages.
+
+The old key is used meanwhile.
+"""
 
 AMQP_FORMER_KEYS: Final = 6
-"""Previous data keys that a sender keeps, to open messages that RabbitMQ returns."""
+"""How many of its previous encryption keys a sender keeps, to open messages that RabbitMQ
+returns.
+"""
 
 
 RULE_HEADER: Final = "rule"
 VHOST_HEADER: Final = "vhost"
-"""The names of the headers in a key batch's message, which hold the rule and the virtual host."""
+"""The names of two headers in the sealed batch that carries the messages' key.
+
+They bind that key to the name of the publisher's rule and to the virtual host.
+"""
 
 _log = get_logger("amqp")
 
@@ -65,9 +77,10 @@ class _Current(NamedTuple):
 class AmqpSealer:
     """Seals messages for RabbitMQ, for the same receivers and under one rule's name.
 
-    The first message needs a data key, for which the receivers' key records may have to be fetched.
-    A program with an event loop can call `renew` in a thread beforehand. While messages are sealed,
-    the key is replaced every ten minutes in the background. Threads may share a sealer.
+    The messages are encrypted with a symmetric data key. The first message makes that key, for
+    which the receivers' key records may have to be fetched. A program with an event loop can call
+    `renew` in a thread beforehand. While messages are sealed, the key is replaced every ten minutes
+    in the background. Threads may share a sealer.
 
     Args:
         rule: The name of the publish rule, which openers must list in their `rules`.
@@ -123,7 +136,7 @@ class AmqpSealer:
         exchange: str = "",
         routing_key: str = "",
     ) -> SealedMessage:
-        """Seal one message. This blocks while a new data key is needed.
+        """Seal one message. This blocks if a new encryption key has to be made first.
 
         Args:
             content: The body: bytes, or text, which is sent as UTF-8.
@@ -168,7 +181,7 @@ class AmqpSealer:
 
     @property
     def key(self) -> DataKey | None:
-        """The current data key, or None if `renew` must make one first."""
+        """The key that now encrypts messages, or None if `renew` must make one first."""
         current, now = self._current, now_ms()
         if current is None or current.state != self._directory.state or not current.key.usable(now):
             return None
@@ -178,9 +191,10 @@ class AmqpSealer:
         return key
 
     def renew(self) -> DataKey:
-        """Make a data key, unless the current one can still be used.
+        """Make the key that encrypts messages (the data key), unless the current one is usable.
 
-        This waits for the receivers' key records, and for a token if the identity signs with one.
+        This waits for the receivers' key records, and for a hardware token if the identity signs
+        with one.
 
         Returns:
             The data key.
@@ -229,8 +243,8 @@ class AmqpSealer:
         identity = self._directory.identity
         created_ms = now_ms()
         identity.check(created_ms)
-        # A key batch needs a message. This text explains it, in case a client ever mistakes the
-        # batch for an ordinary one.
+        # The batch that carries the key must contain a message. This text explains the batch, in
+        # case a client ever mistakes the batch for an ordinary one.
         text = f"the data key of sealed AMQP messages under the rule {self.rule!r}".encode()
         headers = {RULE_HEADER: self.rule, VHOST_HEADER: self.vhost}
         session_key = secrets.token_bytes(SESSION_KEY_SIZE)

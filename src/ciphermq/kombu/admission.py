@@ -102,9 +102,7 @@ class MessageAdmission:
         return accepted
 
     def accept(self, message: Message) -> AdmittedMessage | None:
-        """Return the message with its Kombu headers and properties, or reject it and return
-        None.
-        """
+        """Return the message with its decoded Kombu properties, or reject it and return None."""
         if not self._is_sender(message.sender):
             reason = _SENDER
         else:

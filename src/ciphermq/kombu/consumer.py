@@ -68,9 +68,7 @@ class QueueConsumer:
         self._admission = admission
         self._prefetch = prefetch
         self._held: dict[_Key, Message] = {}
-        """The latest delivery of each message that is not yet settled (acked, rejected or
-        requeued).
-        """
+        """The latest delivery of each message that is not yet acked, rejected or requeued."""
         self._acked: OrderedDict[_Key, None] = OrderedDict()
         # Credit is the number of messages that the broker may deliver. The subscription grants it
         # in steps whose size comes from the initial prefetch. So start with `credit_step`, and then

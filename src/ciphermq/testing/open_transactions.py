@@ -22,9 +22,7 @@ class OpenTransactions:
 
     def __init__(self) -> None:
         self._ended: dict[ServiceDatabase, int] = {}
-        """For each SQLite database, the service's count of sends when the file last had no
-        writer.
-        """
+        """For each SQLite database, the count of sends when the file last had no writer."""
 
     def may_have_message(self, database: ServiceDatabase) -> bool:
         """Return whether an open transaction may have added a message to the Outbox."""

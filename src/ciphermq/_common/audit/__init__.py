@@ -2,5 +2,6 @@
 unnoticed.
 
 `entries` defines the format, `trail` writes a trail, `verify` checks one, and `heads` stores the
-heads that clients have received from their brokers.
+heads that clients have received from their brokers. A *head* is the number and hash of a trail's
+last entry.
 """

@@ -66,7 +66,7 @@ class Event(NamedTuple):
 class Entry(msgspec.Struct, frozen=True):
     """A decoded entry.
 
-    Every entry has the first four members. Only an entry that begins a file has `trail`, and only
+    Every entry has the first four fields. Only an entry that begins a file has `trail`, and only
     one that records removed files has `last` and `hash`.
     """
 

@@ -2,8 +2,8 @@
 
 Several processes may write one trail, such as a proxy and its successor. Each process locks the
 directory while it appends, and checks whether another process has written since its last append. If
-entries were written but could not be synced, they are truncated again. Otherwise a head could name
-an entry that a power failure later removes.
+entries were written but could not be synced, they are truncated again. Otherwise a client could be
+sent the hash of an entry that a power failure later removes.
 """
 
 from __future__ import annotations
@@ -37,14 +37,15 @@ from ciphermq._common.clock import RetentionClock
 from ciphermq._common.telemetry import get_logger
 
 AUDIT_FILE: Final = 16 * limits.MIB  # limit
-"""Size at which a new file begins: some 60,000 entries, which are read in a fifth of a second at
-startup."""
+"""Size at which the trail begins a new file: some 60,000 entries, which are read in a fifth of a
+second at startup.
+"""
 
 _log = get_logger("audit")
 
 
 class _End(NamedTuple):
-    """Where the trail ends."""
+    """The end of a trail: its newest file, and the number and hash of its last entry."""
 
     trail: str
     path: Path
@@ -68,7 +69,7 @@ class TrailFiles:
         self._retention = RetentionClock()
 
     def append(self, events: Sequence[Event], now_ms: int = 0) -> TrailHead:
-        """Append and sync `events`, and return the trail's head.
+        """Append and sync `events`, and return the number and hash of the trail's last entry.
 
         If there is no trail yet, one is created. Its first entry has the time of the last event, or
         `now_ms` if `events` is empty. After an `OSError`, none of the events is in the trail.
@@ -84,7 +85,7 @@ class TrailFiles:
             cut = self._damage_events
             removed: list[Path] = []
             if end is None:
-                # The directory's creator may have died before syncing.
+                # The process that created the directory may have died before syncing it.
                 disk.sync_name(self._directory)
                 trail = secrets.token_hex(16)
                 begun = Event(now_ms, FIRST_EVENT, {"trail": trail})
@@ -186,7 +187,7 @@ class TrailFiles:
 
 
 def _is_last(end: _End) -> bool:
-    """Return whether `end` is still the trail's end, so no other process has appended since."""
+    """Return whether the trail still ends at `end`, because no other process has appended."""
     try:
         size = end.path.stat().st_size
     except FileNotFoundError:

@@ -27,26 +27,34 @@ from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.errors import AuditError
 
 AUDIT_HEADS: Final = 64  # limit
-"""Maximum number of trails whose newest head a client stores."""
+"""Maximum number of audit trails for which a client stores the newest entry's number and hash."""
 
 
 _FORMAT: Final = 1
 _RUN_HEADS: Final = 1024
 _RUN_MS: Final = limits.DAY * 1000
-"""The longest time that one `HeadRun` spans. A run only records when its first and last heads were
-seen, so it ends after a day, or after `_RUN_HEADS` heads."""
+"""The longest time that one `HeadRun`, a group of stored entry hashes, spans.
+
+A run has a time only for its first and last hashes, so it ends after a day, or after `_RUN_HEADS`
+hashes.
+"""
 MAX_RUNS: Final = 2048
 MAX_EARLIER_HEADS: Final = 2**16
-"""Above this number of heads, or `MAX_RUNS` runs, the oldest runs are dropped. The file is written
-at each connection, and has about 1.5 MB at this limit: five years of hourly heads, or six weeks of
-one connection a minute."""
+"""The most earlier heads (entry numbers with their hashes) that a client stores.
+
+Above this number, or above `MAX_RUNS` groups of them, the oldest groups are dropped. The file is
+written at each connection, and has about 1.5 MB at this limit: five years of hourly heads, or six
+weeks of one connection a minute.
+"""
 _MARK: Final = 16
-"""Length of a head's `mark` in characters: 96 bits, too many to find another entry with the same
-mark."""
+"""Length in characters of the short digest that is stored for an earlier entry's hash.
+
+That is 96 bits, too many to find another entry with the same digest.
+"""
 
 
 class KeptHead(TrailHead, frozen=True):
-    """A stored head, with the broker that sent it and the time at which it arrived."""
+    """The number and hash of a trail's last entry, with the broker that sent them, and when."""
 
     broker: str
     """The broker's URL, as the client knows it."""
@@ -54,29 +62,30 @@ class KeptHead(TrailHead, frozen=True):
 
     @property
     def of_several(self) -> bool:
-        """Whether `broker` lists several servers, as in heads that older clients stored.
+        """Whether `broker` lists several servers, as it may in records that older clients stored.
 
-        Each server has its own trail, so such a head can't prove that a trail was replaced.
+        Each server has its own trail, so such a record can't prove that a trail was replaced.
         """
         return "," in self.broker
 
 
 class HeadRun(msgspec.Struct, frozen=True):
-    """Successive heads of one trail in compact form: each head's number and a short digest (mark).
+    """Successive heads of one trail in compact form. A head is the last entry's number and hash.
 
-    Each head has its own mark. A single digest of all heads could no longer be checked once the
-    oldest of their entries had been removed from the trail.
+    Each head is stored as its number and a short digest of its hash, which is called its *mark*. A
+    single digest of all heads could no longer be checked once the oldest of their entries had been
+    removed from the trail.
     """
 
     trail: str
     broker: str
     since_ms: int
     until_ms: int
-    """When the run's first and last heads were seen."""
+    """When the client saw the first and the last of these entry hashes."""
     steps: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,19}(?: [0-9]{1,19})*\Z")]
-    """The first head's number, then the increase to each following head, separated by spaces."""
+    """The entry numbers, separated by spaces: the first in full, then each as a difference."""
     marks: str
-    """The `mark` of each head's hash, without separators."""
+    """A short digest of each entry's hash (see `mark`), joined without separators."""
 
     @property
     def count(self) -> int:
@@ -84,35 +93,37 @@ class HeadRun(msgspec.Struct, frozen=True):
 
     @property
     def numbers(self) -> list[int]:
-        """The numbers of the heads' entries, ascending."""
+        """The numbers of the entries whose hashes are stored here, ascending."""
         return list(accumulate(map(int, self.steps.split())))
 
     def marked(self) -> Iterator[tuple[int, str]]:
-        """Yield each head's number and mark."""
+        """Yield each entry's number with the short digest of its hash."""
         for at, number in enumerate(self.numbers):
             yield number, self.marks[at * _MARK : (at + 1) * _MARK]
 
 
 class HeadFile(msgspec.Struct):
-    """The content of a file of heads."""
+    """The file in which a client stores heads: the numbers and hashes of trails' last entries."""
 
     format: int = _FORMAT
     heads: list[KeptHead] = []
-    """The newest head of each trail, in the order in which they were stored."""
+    """For each trail, the last entry that the client has seen, in the order of storing."""
     earlier: list[HeadRun] = []
-    """The earlier heads, which newer heads have replaced in `heads`. The oldest run comes first."""
+    """The entry hashes that newer ones have replaced in `heads`, in compact form, oldest first."""
     dropped_until_ms: int = 0
-    """When the newest dropped head was seen, or 0 if no head was dropped. Old heads are dropped to
-    bound the file's size."""
+    """When the newest of the dropped entry hashes was seen, or 0 if none was dropped.
+
+    Old hashes are dropped to bound the file's size.
+    """
 
 
 def mark(entry_hash: str) -> str:
-    """Return the truncated digest of an entry's hash that a run stores."""
+    """Return the truncated digest of an entry's hash that a `HeadRun` stores."""
     return base64.b64encode(hashlib.sha256(entry_hash.encode()).digest()).decode()[:_MARK]
 
 
 def read_witness(path: Path) -> HeadFile:
-    """Read a file of heads, or return an empty `HeadFile` if the file doesn't exist.
+    """Read a client's file of audit trail hashes. A missing file gives an empty `HeadFile`.
 
     Raises `AuditError` if it can't be read.
     """
@@ -125,27 +136,31 @@ def read_witness(path: Path) -> HeadFile:
 
 
 def read_heads(path: Path) -> list[KeptHead]:
-    """Read the newest head of each trail from a file. Raises `AuditError` when it can't be read."""
+    """Return the number and hash of the last entry that a client has seen of each trail.
+
+    Raises `AuditError` if the file can't be read.
+    """
     return read_witness(path).heads
 
 
 def dump(heads: list[KeptHead]) -> bytes:
-    """Encode heads as the content of a file."""
+    """Encode `heads` in the format of a `HeadFile`."""
     return _encode({"format": _FORMAT, "heads": heads})
 
 
 def keep_head(
     path: Path, head: TrailHead, broker: str, now_ms: int, *, asked_ms: int | None = None
 ) -> str:
-    """Store a head that the server at the URL `broker` has sent.
+    """Store a head, the number and hash of a trail's last entry, from the server at `broker`.
 
-    Return a description of how it conflicts with earlier heads, or "" if it doesn't.
+    Return a description of how this head conflicts with earlier heads, or "" if it doesn't.
 
     `asked_ms` is a time before the broker was asked, and `now_ms` a time after the head arrived.
     Another connection may have stored a higher head since `asked_ms`. That head may simply be newer
     than this one, so it is not reported as a sign of a shortened trail.
 
-    Raises `AuditError`, `IdentityError` or `OSError` when the head can't be stored."""
+    Raises `AuditError`, `IdentityError` or `OSError` when the head can't be stored.
+    """
     new = KeptHead(head.trail, head.number, head.hash, broker, now_ms)
     with disk.locked(path.with_name(f"{path.name}.lock")):
         witness = read_witness(path)
@@ -156,8 +171,8 @@ def keep_head(
         ]
         newest = max(before, key=lambda each: each.number, default=None)
         if newest is not None and newest.number > head.number:
-            # The higher head may be newer, if it arrived after our request. But if its time is in
-            # the future, the clock was wrong, and the time proves nothing.
+            # A later entry is already stored. That is no conflict if it arrived after our request.
+            # But if its time is in the future, the clock was wrong, and the time proves nothing.
             if asked_ms is not None and asked_ms <= newest.seen_ms <= clock.now_ms():
                 return ""
             return f"it ends with entry {head.number}, and had entry {newest.number} before"
@@ -168,8 +183,9 @@ def keep_head(
                 return ""
         rest = [each for each in witness.heads if each not in before]
         witness.heads = [*rest, new][-AUDIT_HEADS:]
-        # A hostile broker could invent trails to evict the head of its real trail. So the evicted
-        # heads of other trails are kept in runs too.
+        # `witness.heads` has room for only so many trails. A hostile broker could invent trails to
+        # push out the stored hash of its real trail. So hashes that are pushed out move to
+        # `witness.earlier`, like those that a newer hash replaces.
         for each in (*before, *rest[: max(0, len(rest) + 1 - AUDIT_HEADS)]):
             _add_to_run(witness.earlier, each)
         _drop_oldest_runs(witness)

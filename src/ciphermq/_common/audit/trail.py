@@ -32,8 +32,9 @@ AUDIT_RETRY: Final = 5.0  # limit
 """Delay before a failed write of the trail is retried."""
 
 AUDIT_BURST: Final = 60  # limit
-"""Burst size of the rate limit for each client, and for all unauthenticated peers together. The
-limit refills by one entry a minute: at most 1 MB a day for each kind of event."""
+"""Burst size of the rate limit on audit entries, for each client and for all unauthenticated peers
+together. The limit refills by one entry a minute: at most 1 MB a day for each kind of event.
+"""
 
 AUDIT_SOURCES: Final = 1000  # limit
 """Maximum number of addresses or clients that are counted separately within a minute."""
@@ -66,7 +67,7 @@ class Allowance:
         self._left, self._at = float(AUDIT_BURST), now
 
     def take(self, now: float) -> bool:
-        """Take one entry from the allowance, or return False if none is left."""
+        """Count one entry against the rate limit, or return False if the limit is reached."""
         self._left = min(AUDIT_BURST, self._left + (now - self._at) / _MINUTE)
         self._at = now
         if self._left < 1:
@@ -112,7 +113,7 @@ class Trail:
         self._thread = threads.Thread(target=self._work, name="audit trail", daemon=True)
 
     def open(self) -> None:
-        """Read the trail's head, so that even the first client receives one.
+        """Read the last entry's number and hash, so that even the first client gets them.
 
         Call this before `start`. It waits for the disk.
         """
@@ -232,7 +233,7 @@ class Trail:
     def _write_tallies(self) -> None:
         """Turn the per-minute counts into entries.
 
-        Unauthenticated peers get separate entries while their shared allowance lasts. Their
+        Unauthenticated peers get separate entries while their shared rate limit allows. Their
         remaining counts are added up in one entry for each kind of event.
         """
         tallies, self._tallies = self._tallies, {}

@@ -37,7 +37,7 @@ class Verdict(msgspec.Struct, kw_only=True):
     until: str = ""
     problems: list[str] = []
     proved: int = 0
-    """The number of the last entry that a stored head proves, or 0 if no head proves any."""
+    """The number of the last entry whose hash matches one that a client has stored, or 0."""
     removed_by: int = 0
     """The number of the entry that records the removal of the entries before `first`, or 0 if there
     is none. If this number is greater than `proved`, the record can't be trusted: an attacker may
@@ -45,13 +45,17 @@ class Verdict(msgspec.Struct, kw_only=True):
     removed_at: str = ""
     """The time of the entry `removed_by`."""
     incomplete: int = 0
-    """The size in bytes of an incomplete line at the end of the trail. A broker leaves such a line
-    if it has crashed or is writing right now. The line is not an entry yet, so no head names it."""
+    """The size in bytes of an incomplete line at the end of the trail.
+
+    A broker leaves such a line if it has crashed or is writing right now. The line is not an entry
+    yet, so no client has its hash.
+    """
     other_trails: int = 0
-    """The number of stored heads that belong to other brokers' trails."""
+    """The number of hashes stored by clients that belong to other brokers' trails."""
     unchecked_until: str = ""
-    """Clients have dropped the heads that they saw up to this time, so an earlier rewrite may go
-    unnoticed. Empty if no head was dropped."""
+    """Clients have dropped the entry hashes that they saw up to this time, so an earlier rewrite
+    may go unnoticed. Empty if no hash was dropped.
+    """
 
     @property
     def sound(self) -> bool:
@@ -61,7 +65,8 @@ class Verdict(msgspec.Struct, kw_only=True):
 def read_trail(directory: Path) -> Iterator[tuple[Path, Read]]:
     """Read every line of the trail, in order. Raises `AuditError` if there is none.
 
-    Only the last line of the last file can be `torn`. Anywhere else, an incomplete line is damage.
+    Only the last line of the last file can be `torn` (still being written, or cut by a crash).
+    Anywhere else, an incomplete line is damage.
     """
     try:
         files = files_in(directory)
@@ -77,7 +82,7 @@ def read_trail(directory: Path) -> Iterator[tuple[Path, Read]]:
 def verify(
     directory: Path, heads: Iterable[KeptHead] = (), *, witnesses: Sequence[HeadFile] = ()
 ) -> Verdict:
-    """Check a whole trail against the given `heads` and all heads in the files `witnesses`."""
+    """Check a whole trail against the entry hashes in `heads` and in the files `witnesses`."""
     found = Verdict()
     heads = {*heads, *(head for witness in witnesses for head in witness.heads)}
     runs = {run for witness in witnesses for run in witness.earlier}
@@ -163,7 +168,7 @@ def _compare_runs(found: Verdict, runs: set[HeadRun], hashes: dict[int, str]) ->
 
 
 def _report_missing(found: Verdict, heads: set[KeptHead], runs: set[HeadRun]) -> None:
-    """Report the stored heads whose entries are not in the trail."""
+    """Report the entries that clients have seen and that are not in the trail."""
     here = {head.broker for head in heads if head.trail == found.trail and not head.of_several}
     here |= {run.broker for run in runs if run.trail == found.trail and "," not in run.broker}
     newest = {(head.broker, head.trail) for head in heads}

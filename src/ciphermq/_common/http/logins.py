@@ -1,4 +1,4 @@
-"""Login links for administrators, each valid once, and the keys that they are exchanged for.
+"""Login links for administrators, each valid once, and the session keys that they give.
 
 A browser gets a key, which the page sends in a header with each request. A cookie would be less
 safe: browsers separate cookies by host and not by port, so they would send it to every other
@@ -27,7 +27,7 @@ _TOKEN_BYTES: Final = 32
 
 
 class Login(NamedTuple):
-    """The client that a login link or key belongs to, and when it expires."""
+    """The owner and the expiry time of a login link or a session key."""
 
     client: str
     until_ms: int
@@ -40,7 +40,7 @@ class Logins:
     """
 
     link_lifetime: ClassVar[float] = limits.HTTP_LINK_LIFETIME
-    """Seconds for which a link is valid. The broker of `ciphermq dev` has a longer time."""
+    """Seconds for which a login link is valid. The broker of `ciphermq dev` has a longer time."""
 
     def __init__(
         self,
@@ -65,7 +65,10 @@ class Logins:
         return self._add(self._links, client, self.link_lifetime)
 
     def log_in(self, token: str, address: str) -> str | None:
-        """Exchange a link's token for a key, or return None if it is used, expired or unknown."""
+        """Exchange a login link's token for a session key.
+
+        Return None if the token is used, expired or unknown.
+        """
         login = self._links.pop(_digest(token), None)
         if login is None or not self._is_valid(login):
             return None
@@ -73,7 +76,7 @@ class Logins:
         return self._add(self._keys, login.client, HTTP_LOGIN_LIFETIME)
 
     def client(self, key: str) -> str | None:
-        """Return the client that this key belongs to, or None if the key is not valid."""
+        """Return the client that this session key belongs to, or None if the key is not valid."""
         login = self._keys.get(_digest(key))
         return login.client if login is not None and self._is_valid(login) else None
 
@@ -81,7 +84,7 @@ class Logins:
         self._keys.pop(_digest(key), None)
 
     def end_all(self) -> None:
-        """Invalidate all links and keys."""
+        """Invalidate all login links and session keys."""
         self._links.clear()
         self._keys.clear()
 

@@ -40,9 +40,12 @@ _RECORDED_PATH: Final = 100
 """How many characters of a refused request's path go into the audit trail. The length is limited
 because unauthenticated peers choose the path."""
 _MAX_ACCEPTS: Final = 8
-"""The most connections to accept in one iteration of the event loop. An evicted connection keeps
-its descriptor for two more iterations, and a new connection needs two iterations until its request
-is read. So a larger burst would use up descriptors and evict connections unread."""
+"""The most connections to accept in one iteration of the event loop.
+
+A connection that is closed to make room keeps its descriptor for two more iterations, and a new
+connection needs two iterations until its request is read. So a larger burst would use up
+descriptors and evict connections unread.
+"""
 _ACCEPT_PAUSE: Final = 1.0
 """Seconds until the next attempt to accept after descriptors ran out."""
 _MAX_DISCARDED: Final = limits.MIB

@@ -103,7 +103,9 @@ class History:
 
 KEY_HEADER: Final = "ciphermq-key"
 _CACHE_FACTOR: Final = 9
-"""A view is cached for this many times as long as it took to compute, which bounds its CPU cost."""
+"""A view (the data of one screen of the operators' page) is cached for this many times as long as
+it took to compute, which bounds its CPU cost.
+"""
 
 _FILES: Final = {
     "/": ("page.html", "text/html; charset=utf-8"),
@@ -131,7 +133,7 @@ _HEADERS: Final = (
 
 
 class _CachedView:
-    """A view that is cached, or still being computed."""
+    """The data of one screen of the operators' page, which is cached or still being computed."""
 
     def __init__(self, make: Coroutine[Any, Any, PageView]) -> None:
         self.now_ms = clock.now_ms()
@@ -151,7 +153,7 @@ class _CachedView:
 
 
 class Site:
-    """Answers the requests of `page.js`."""
+    """Serves the operators' page: its files, and the requests that its script `page.js` makes."""
 
     def __init__(
         self,
@@ -265,7 +267,7 @@ class Site:
         self._cached.clear()  # the next view must show the action's result
 
     def _log_in(self, token: str, address: str) -> str:
-        """Exchange a link's token for a key."""
+        """Exchange a login link's token for a session key."""
         key = self._logins.log_in(token, address) if self._logins is not None else None
         if key is None:
             raise Refusal(

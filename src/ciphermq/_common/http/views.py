@@ -1,4 +1,4 @@
-"""The data that the page shows: metrics, charts and tables.
+"""The data that the operators' page shows: metrics, charts and tables.
 
 Broker and proxy provide the data, and `page.js` decides how it looks. It inserts every value as
 text, never as HTML, so a name that an attacker chose can't inject anything into the page.
@@ -103,7 +103,7 @@ class Table(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The content of one view of the page."""
+    """The content of one view (one screen) of the operators' page."""
 
     title: str
     warnings: list[str] = []

@@ -46,7 +46,7 @@ def read_chunks(descriptor: int, start: int, offset: int) -> Iterator[bytes]:
 
 
 class PendingWrite(NamedTuple):
-    """A write whose messages are not acked yet."""
+    """The position and checksums of a write whose messages are not acked yet."""
 
     inode: int
     offset: int
@@ -94,7 +94,7 @@ class PendingWriteRow:
         database.execute(_CREATE)
 
     def load(self) -> PendingWrite | None:
-        """Return the write that the last run has not committed, if there is one."""
+        """Return the write that the program's last run began and did not commit, or None."""
         row = self._database.execute(
             "SELECT inode, offset, size, checksums FROM ciphermq_pending_writes WHERE path = ?",
             (self._path,),

@@ -29,16 +29,19 @@ _ATTEMPTS: Final = 5
 """How many times a write is attempted if another program keeps changing the file."""
 
 _LAST_WRITER: Final = "user.ciphermq.writer"
-"""The extended attribute that names the last receiver to write to a file. After a crash, another
-receiver that doesn't know our pending write may have written the same bytes to the same place, and
-acked them. We must not remove those bytes. The inode can't show this, because a new file often gets
-the inode of a deleted one."""
+"""The extended attribute that names the last receiver to write to a file.
+
+After a crash, another receiver that doesn't know of our interrupted write may have written the same
+bytes to the same place, and acked them. We must not remove those bytes. The inode can't show this,
+because a new file often gets the inode of a deleted one.
+"""
 
 
 def forget_writer(descriptor: int) -> None:
     """Remove the attribute that names the file's last receiver.
 
-    When a killed receiver runs again, it then won't mistake newer bytes for its own pending write.
+    When a killed receiver runs again, it then won't mistake newer bytes for its own interrupted
+    write.
     """
     if hasattr(os, "removexattr"):
         with suppress(OSError):
@@ -81,7 +84,7 @@ class FileWriter:
         return self._file.fd
 
     def recover(self, *, keep_complete: bool = False) -> bytes:
-        """Remove the bytes that a killed run wrote but did not commit.
+        """Remove the bytes that a killed receiver wrote to the file but did not commit.
 
         They are removed even if the file has since been renamed within its directory. With
         `keep_complete`, only an incomplete write is removed.
@@ -118,8 +121,9 @@ class FileWriter:
 
     def _was_last_writer(self, file: _OpenFile, write: PendingWrite) -> bool:
         if file.writer() is None:
-            # Test whether the file supports the attribute. If it does, the killed run would have
-            # left its name, so the file is not that run's.
+            # No receiver's name is on the file. Test whether the file system supports extended
+            # attributes. If it does, the killed receiver would have left its name, so it did not
+            # write this file.
             file.set_writer(b"")
         writer = file.writer()
         return file.inode == write.inode if writer is None else writer == self._name
@@ -312,7 +316,7 @@ class _OpenFile:
         self.restore_tail()
 
     def _save_tail(self, start: int) -> int:
-        """Copy the bytes from `start` on to the tail file, and return the offset of their end."""
+        """Copy the bytes from `start` on to a temporary file, and return their end offset."""
         self._tail.unlink(missing_ok=True)
         try:
             with open(self._tail, "xb", opener=partial(os.open, mode=disk.PRIVATE)) as tail:
@@ -326,8 +330,8 @@ class _OpenFile:
             raise
 
     def restore_tail(self) -> None:
-        # Append the saved tail only if the tail file is ours. In a shared directory, another user
-        # could have created a file of that name.
+        # `remove` saves the end of the file in a temporary file. Append that only if we own it. In
+        # a shared directory, another user could have created a file of that name.
         if not os.path.lexists(self._tail) or self._tail.lstat().st_uid != os.geteuid():
             return
         with _chunks_of(self._tail) as chunks:
@@ -345,7 +349,7 @@ class _OpenFile:
 
     def set_writer(self, name: bytes) -> None:
         if hasattr(os, "setxattr") and self.writer() != name:
-            with suppress(OSError):  # not every file system has such attributes
+            with suppress(OSError):  # not every file system has extended attributes
                 os.setxattr(self.fd, _LAST_WRITER, name)
                 system.sync(self.fd)
 

@@ -17,8 +17,7 @@ traceback without one."""
 
 
 def remove_from(error: BaseException) -> None:
-    """Replace the tracebacks of an exception, its causes and its group members by variable-free
-    ones.
+    """Remove the local variables from the tracebacks of `error`, its causes and its group members.
 
     The exception is changed in place, because not every exception class can be copied.
     `traceback.clear_frames` is no substitute: it skips frames that are still running, and closes

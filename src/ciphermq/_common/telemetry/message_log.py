@@ -36,20 +36,21 @@ terminals, or change the order in which text is displayed."""
 
 
 class MessageEvent(msgspec.Struct, gc=False):
-    """An event in the life of a message. The log line has the members in this order.
+    """An event in the life of a message. The log line has the fields in this order.
 
     The class sets ``gc=False`` because there are many events, and they can't form reference cycles.
     """
 
     what: ClassVar[str]
-    """The value of `event`."""
+    """The text that every log line of this class has in its field `event`."""
     words: ClassVar[tuple[str, str, str]]
     """The fixed parts of `message`: the text before the id, between the id and the place (an
     exchange or a queue), and after the place. The wording is the same as in CipherMQ 1.x, because
     people search their logs for it."""
     place: ClassVar[int] = 0
-    """The index of the exchange or queue among the members that a subclass adds, or 0 if the text
-    names neither."""
+    """The index of the exchange or queue among the fields that a subclass adds, or 0 if the text
+    names neither.
+    """
 
     timestamp: str
     level: str
@@ -59,7 +60,7 @@ class MessageEvent(msgspec.Struct, gc=False):
 
 
 class MessagePublished(MessageEvent, gc=False):
-    """A message of 1.x was written to the journal for the first time."""
+    """A message from a CipherMQ 1.x client was written to the journal for the first time."""
 
     what = "message published"
     words = ("Published message ", " via exchange '", "'")
@@ -72,7 +73,7 @@ class MessagePublished(MessageEvent, gc=False):
 
 
 class MessageDelivered(MessageEvent, gc=False):
-    """A message of 1.x was delivered to a client."""
+    """A CipherMQ 1.x message was delivered to a client."""
 
     what = "message delivered"
     words = ("Delivered message ", " from queue '", "'")
@@ -84,7 +85,7 @@ class MessageDelivered(MessageEvent, gc=False):
 
 
 class MessageAcknowledged(MessageEvent, gc=False):
-    """A client's acknowledgement of a message of 1.x was written to the journal."""
+    """A client's acknowledgement of a CipherMQ 1.x message was written to the journal."""
 
     what = "message acknowledged"
     words = ("Message ", " acknowledged by client, removed from its queue", "")
@@ -137,7 +138,7 @@ KINDS: Final[tuple[type[MessageEvent], ...]] = (
 )
 
 _Note = tuple[float, type[MessageEvent], tuple[str | int, ...]]
-"""An event before formatting: its time, its class, and the values of that class's own members."""
+"""An event before formatting: its time, its class, and the values of that class's own fields."""
 
 
 class MessageLog:

@@ -54,7 +54,7 @@ _START_OF_VALUES: Final = re.compile(
 
 
 def begin_call() -> None:
-    """Start a new scope and a new trace in the current context, which must be one call's own.
+    """Start a new Sentry scope and trace. The current context must belong to one handler call.
 
     As in a web request, the call sees the tags that the application has set at its start, and no
     other call sees the tags, the user or the breadcrumbs that this call adds.
@@ -71,7 +71,7 @@ def begin_call() -> None:
 
 @contextmanager
 def hiding_payloads() -> Iterator[None]:
-    """Remove payloads from the event of a record that is logged in the block."""
+    """Remove payloads from the Sentry event of any record that is logged in the block."""
     if (sdk := _started_sdk()) is None:
         yield
         return
@@ -81,7 +81,7 @@ def hiding_payloads() -> Iterator[None]:
 
 
 def _started_sdk() -> Any:
-    """Return the SDK's module, or None if it is not started or is older than version 2."""
+    """Return Sentry's SDK module, or None if it is not started or is older than version 2."""
     sdk = sys.modules.get(SDK)
     get_client = getattr(sdk, "get_client", None)
     return sdk if get_client is not None and get_client().is_active() else None

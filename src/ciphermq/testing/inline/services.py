@@ -76,8 +76,9 @@ class InlineServices:
         stand_in.brokers.append(self)
 
     def close(self) -> None:
-        """Give services back to the enclosing broker, if any, and drop this broker's
-        `MarkTable`.
+        """Give the services back to the enclosing broker, if there is one.
+
+        This also drops the SQLite table in which this broker has tracked which sends committed.
         """
         stand_in.brokers.remove(self)
         self._mark_table.drop()

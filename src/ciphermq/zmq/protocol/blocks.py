@@ -110,9 +110,7 @@ class PartsReader:
     """
 
     def __init__(self, scratch: memoryview, most: int) -> None:
-        """All sessions of a socket share the buffer `scratch`, so it keeps no data between
-        calls.
-        """
+        """A socket's sessions share the buffer `scratch`, so it keeps no data between calls."""
         self._scratch = scratch
         self._most = most
         self._block = memoryview(b"")
@@ -120,9 +118,7 @@ class PartsReader:
         self._have = 0
         self._large: LargeReader | None = None
         self.replaced: Replaced | None = None
-        """The old session that the peer has named in a REPLACES block, until the caller clears
-        it.
-        """
+        """The old session that the peer's REPLACES block names, until the caller clears it."""
         self._begun = False
 
     @property

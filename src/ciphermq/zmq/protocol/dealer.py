@@ -160,9 +160,7 @@ class DealerMachine:
         self.awaits_acks = False
         """Whether a close or a drain is waiting for the server's acknowledgements."""
         self._harmless = False
-        """Whether `error` only reports a graceful end of the session, which a close need not
-        raise.
-        """
+        """Whether `error` only reports a session's graceful end, which a close need not raise."""
         self._alerts: list[list[Buffer]] = []
         self._scratch = memoryview(bytearray(limits.NETWORK_BUFFER))
 

@@ -69,9 +69,7 @@ class BackgroundSocket(ABC):
         self._tail_from = _NO_TAIL
         self._tail_delay = limits.ZMQ_TAIL_DELAY
         self._retries_slowly = False
-        """Whether the background thread has backed off, because its last attempt could not send
-        everything.
-        """
+        """Whether the background thread has backed off, because it could not send everything."""
         self._woken = threading.Event()
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
