@@ -75,7 +75,7 @@ def already_there(context: ServerContext, frame: Request) -> bool:
     """Return whether a request changes nothing that is worth an audit entry.
 
     That is so if it declares something that exists, as programs do at each start, or if it only
-    takes or returns a reusable reply queue.
+    takes a reply queue that the server has kept for reuse, or hands one back.
     """
     if isinstance(frame, Delete):
         return frame.reuse and context.reply_queues.keeps(frame.queue or "")
@@ -115,7 +115,7 @@ def record_request(
 
 
 def _is_own_payload(client: str, frame: Request) -> bool:
-    """Whether a request declares or deletes the chunk queue of the client's own payload."""
+    """Whether a request declares or deletes the chunk queue of the client's own large payload."""
     if isinstance(frame, Declare):
         name = str((frame.queue or {}).get("name"))
     else:

@@ -1,7 +1,8 @@
 """Ends each connection when its client's certificate expires.
 
-TLS checks dates only in the handshake. With a dedicated issuer, expiry may be the only revocation,
-so the thief of a key could otherwise stay connected for ever.
+TLS checks dates only in the handshake. With ``tls.dedicated_issuer`` there may be no CRL, so expiry
+may be the only way to shut a client out. Without this module, the thief of a private key could stay
+connected for ever.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tracks when the certificates of clients expire, for metrics, the page, the status and the log.
+"""Tracks when the certificates of clients expire, for metrics, the web page, status and log.
 
 The broker has no list of the certificates that the CA has issued. It learns of them from TLS
 handshakes since its start, which covers clients that only send, and from key records, which covers
@@ -53,7 +53,9 @@ _ALERT_MS: Final = 14 * dates.DAY_MS
 
 _CHECK_SECONDS: Final = 60.0
 _CATALOG_WAIT: Final = 2.0
-"""Seconds that a scrape waits for the catalog, before it goes on with the records read so far."""
+"""Seconds that a request for metrics waits for the catalog, before it goes on with the key records
+read so far.
+"""
 _SLICE: Final = 250
 _MAX_NAMED: Final = 5
 
@@ -99,7 +101,7 @@ class CertificateDates(NamedTuple):
         return self.not_before_ms, self.not_after_ms
 
     def renews(self, other: CertificateDates, *, any_key: bool = False) -> bool:
-        """Whether this certificate is newer than `other` and, unless `any_key`, has its key."""
+        """Whether this certificate is newer than `other`, with the same key unless `any_key`."""
         return (any_key or self.subject_key == other.subject_key) and self.order > other.order
 
 
@@ -128,7 +130,7 @@ class KeyDates(NamedTuple):
 
 
 class MonitoredClient(NamedTuple):
-    """A client or group that has connected since the start, or has a key record."""
+    """A client or group that has connected since the broker's start, or has a key record."""
 
     name: str
     certificate: CertificateDates | None
@@ -182,7 +184,9 @@ class ClientCertificates:
         """The clients in `_presented` without a connection, the longest disconnected first."""
         self._keys: dict[str, KeyDates] = {}
         self._published: dict[bytes, CertificateDates] = {}
-        """The certificates that the CA has renewed on request, by public key."""
+        """The certificates that the CA has renewed at a client's or server's request, by public
+        key.
+        """
         self._reading: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
 
@@ -364,8 +368,8 @@ def _in_use(
     if not any(each.renews(recorded, any_key=any_key) for each in shown):
         yield recorded
     for each in presented:
-        # A running client loads a renewed certificate and registers its key again, but keeps its
-        # connection. So the old certificate counts as in use only if it connected after that
+        # A running client loads a renewed certificate and registers its key record again, but keeps
+        # its connection. So the old certificate counts as in use only if it connected after that
         # registration, which means that another machine still has it.
         replaced = recorded.renews(each.certificate, any_key=any_key)
         if not replaced or each.connected_ms > key.entry.stored_ms:

@@ -30,7 +30,7 @@ from ciphermq.transport.tls_connection import TlsConnection
 
 _OUTAGE_INTERVAL: Final = 0.25
 _CATALOG_INTERVAL: Final = 3.0
-"""Minimum seconds between two requests that a client reconnect because the catalog is down."""
+"""While the catalog is down, a client is asked to reconnect at most once in this many seconds."""
 _MIN_CLOSE_DELAY: Final = 0.25
 _MAX_CLOSE_DELAY: Final = 4.0
 _NO_CATALOG: Final = "this server can't use the database, and another server can"
@@ -39,7 +39,7 @@ _log = get_logger("server")
 
 
 class ClientFailover:
-    """Starts and ends a server's sessions according to its health."""
+    """Starts and ends a server's sessions according to whether the server can serve them."""
 
     def __init__(self, context: ServerContext, health: ClusterHealth) -> None:
         self._context = context
@@ -59,8 +59,8 @@ class ClientFailover:
     def _close_delay(self) -> float | None:
         """Return how long to wait before closing a connection, or None if there is no outage.
 
-        The delay is short at first, so that an older client tries about ten servers in five
-        seconds.
+        The delay is short at first, so that an older client, which picks a server at random, tries
+        about ten servers in five seconds.
         """
         if self._outage_since is None or self._health.outage() is None:
             return None
@@ -93,7 +93,7 @@ class ClientFailover:
             self._unserved.add(client)
 
     async def watch_catalog(self) -> None:
-        """Ask clients to reconnect if they need another server's catalog, until cancelled."""
+        """Until cancelled, send refused clients away if only other servers can use the catalog."""
         while True:
             await asyncio.sleep(_CATALOG_INTERVAL)
             if self._unserved and await self._health.lacks_catalog_alone():

@@ -28,7 +28,11 @@ _NAME: Final = "cluster"
 
 
 class EngineParts(NamedTuple):
-    """A server's engine, with its optional monitor, health check and move from the other engine."""
+    """A server's engine, and the optional parts that the cluster extension adds to it.
+
+    `move` brings in the queues from the engine that the server used before: its journal, or
+    RabbitMQ.
+    """
 
     engine: Engine
     monitor: ClusterMonitor | None = None
@@ -55,7 +59,7 @@ class ClusterExtension(Protocol):
         limits: BrokerLimits,
         note: MoveNote | None,
     ) -> EngineParts:
-        """Build the configured engine and, if `note` records an unfinished move, that move.
+        """Build the configured engine, and the move between engines if `note` has one unfinished.
 
         `embedded` is the engine of this server's journal. Nothing is started.
         """

@@ -11,14 +11,14 @@ from ciphermq.server.tls_reload import TlsReloader
 
 
 class ClusterMonitor(Protocol):
-    """Watches the system in which several servers share their queues."""
+    """Watches the system, such as RabbitMQ, in which several servers share their queues."""
 
     @property
     def cluster_id(self) -> str:
         """A name that all servers of this cluster have, and no other server."""
 
     def shared_batches(self, queue: str) -> int:
-        """Return the part of a queue's `messages_ready` that every server counts."""
+        """Return how much of a queue's `messages_ready` is shared, so that all servers count it."""
 
     def warnings(self) -> list[str]:
         """Return a sentence for each fault that an operator must correct."""
@@ -47,7 +47,7 @@ class CrlSharing(Protocol):
         """Adopt the other servers' newer CRLs, and offer this server's. Failures are logged."""
 
     async def watch(self) -> None:
-        """Compare regularly, until cancelled."""
+        """Call `compare` regularly, until cancelled."""
 
 
 MakeCrlSharing = Callable[

@@ -15,7 +15,8 @@ class ConfirmBatcher:
     """Confirms a connection's publishes, or its acks.
 
     A CONFIRM covers all numbers up to its own, so it can only go as far as the first number that is
-    not settled yet. Everything settled within one iteration of the event loop shares one frame.
+    not settled yet, which means that its frame's outcome is still open. Everything settled within
+    one iteration of the event loop shares one frame.
     """
 
     def __init__(
@@ -28,7 +29,8 @@ class ConfirmBatcher:
         """Create a batcher that calls `on_idle` whenever no frame is left unanswered.
 
         `held` contains the client's unacked deliveries. While there are any, the client isn't
-        waiting for the CONFIRM, so the CONFIRM may linger and go out with the next frame.
+        waiting for the CONFIRM, so the CONFIRM may be delayed briefly and go out with the next
+        frame.
         """
         self._connection = connection
         self._kind = kind
@@ -46,7 +48,7 @@ class ConfirmBatcher:
         self._due = False
 
     def settle(self, number: int, *, confirmed: bool = True, urgent: bool = False) -> None:
-        """Settle `number`; `confirmed` is false if another frame (RETURN) has answered it.
+        """Note that frame `number` is done; `confirmed` is false if a RETURN has answered it.
 
         With `urgent`, the CONFIRM is written at once, unless other numbers are waiting that could
         share it.

@@ -83,7 +83,7 @@ class ConsumerHandler:
         self._on_failure = on_failure
         self._held: dict[int, SentDelivery] = {}
         # A client waits for the CONFIRM of its acks only when it closes a receiver. By then it has
-        # requeued its unacked deliveries, so the CONFIRM doesn't linger.
+        # requeued its unacked deliveries, so the CONFIRM is sent without a delay.
         self._confirms = ConfirmBatcher(connection, ConfirmKind.ACK, on_idle, self._held)
         self._early: defaultdict[int, list[Delivery | Cancelled]] = defaultdict(list)
         self._full = False
@@ -229,8 +229,10 @@ class ConsumerHandler:
             self._early.pop(number, None)
             self._require_consume(frame.queue)
         if before is not None:
-            # Report one switch fewer if the queue has a consumer already, because that consumer may
-            # go on taking messages without raising the count.
+            # `switches` counts how often the queue's deliveries went to a different consumer, which
+            # tells a receiver whether it has the queue to itself. Report one fewer if the queue has
+            # a consumer already, because that consumer may go on taking messages without raising
+            # the count.
             self._switches[number] = before.switches - bool(before.switches and before.consumers)
         return number
 
@@ -240,7 +242,7 @@ class ConsumerHandler:
         self._context.access.require(self._client, Action.CONSUME, self._context.queue(queue))
 
     def _is_undecided(self, queue: str) -> bool:
-        """Whether the client is refused a group's queue while the group's record can't be read."""
+        """Whether the client is refused a group's queue while the group's members are unknown."""
         return self._context.keys.members_unknown(queue) and not self._may_consume(queue)
 
     def _may_consume(self, queue: str) -> bool:
@@ -253,9 +255,9 @@ class ConsumerHandler:
         """
         for consumer in self.consumers.values():
             if self._is_undecided(consumer.queue):
-                # The refusal may be temporary, and cancelling a consumer would end its receiver for
-                # good. So we close the connection: the client then consumes again as soon as it
-                # can, perhaps at another server.
+                # The group's members can't be read now, so the refusal may be temporary. Cancelling
+                # a consumer would end its receiver for good. So we close the connection: the client
+                # then consumes again as soon as it can, perhaps at another server.
                 self.end()
                 self._connection.close(str(_members_unknown(consumer.queue)), Unavailable.code)
                 return
@@ -351,7 +353,7 @@ class ConsumerHandler:
         return fetched
 
     async def read(self, frame: ReadPiece) -> Sealed:
-        """Return a chunk of the payload whose manifest was delivered on this connection."""
+        """Return a chunk of a large payload whose message was delivered on this connection."""
         owner = self._client if frame.tag in self._held else ""
         self._context.access.require(
             self._client, Action.READ, Resource(ResourceKind.DELIVERY, owner=owner)
@@ -461,7 +463,8 @@ def _bits(data: bytes) -> Bitmap | None:
 def _instance(frame: Consume) -> str:
     """Return the id of the receiver that consumes.
 
-    Clients of 2.0.0a1 or older don't send it, but the names that they generate are unique.
+    Clients of 2.0.0a1 or older don't send this id. The consumer names that they generate are
+    unique, so such a name is used instead.
     """
     made_up = frame.name if frame.name.startswith("receiver-") else ""
     return (frame.instance or made_up)[: limits.MAX_NAME]

@@ -90,8 +90,9 @@ class ServerContext:
     transient: TransientQueues
     now_ms: Callable[[], int]
     page_login: Callable[[str], dict[str, str]]
-    """Creates a login on the operators' page for a client, see
-    `ciphermq.protocol.cmq2.frames.Page`."""
+    """Creates a login on the operators' web page for a client, see
+    `ciphermq.protocol.cmq2.frames.Page`.
+    """
     status: Callable[[], dict[str, dict[str, int | float | str]]]
     max_publish_window: int
     max_payload: int = 0
@@ -164,7 +165,7 @@ class ServerContext:
         if info is not None and info.spec.inbox:
             return self.resource(info.spec)
         if info is not None and topic_subscriber(name) not in (None, info.spec.owner):
-            # The name is that of a subscriber's topic queue, but an older release let another
+            # The name has the form of a subscriber's topic queue, but an older release let another
             # client declare it. So it stays a plain queue.
             return self.resource(info.spec)
         resource = queue_to_declare(name, client)

@@ -1,7 +1,8 @@
 """The file in the data directory that caches the CRLs from other servers and from clients.
 
-With self-renewal, every CRL arrives from a client or another server, so losing the cache would lose
-revocations. The cache therefore has a copy outside the data directory, beside the list of names.
+When certificates renew themselves (self-renewal), every CRL arrives from a client or another
+server, so losing the cache would lose revocations. The cache therefore has a copy outside the data
+directory, beside the copy of the marker file.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ _log = get_logger("server")
 
 
 def copy_paths(settings: ServerSettings, config: Path | None) -> list[Path]:
-    """Return where the cache's copy may be, the best place first."""
+    """Return where the CRL cache's copy outside the data directory may be, best place first."""
     if config is None or settings.tls.crl_path is None:
         return []
     return [path.with_suffix(".crls") for path in outer_paths(settings, config)]
 
 
 def crl_cache_path(settings: ServerSettings, config: Path | None, *, shared: bool) -> Path | None:
-    """Return the cache's path, or None if this server needs no cache.
+    """Return the CRL cache's path, or None if this server needs no cache.
 
     A cache is needed if CRLs are `shared` with other servers, or if the cache or its copy exists.
 
@@ -68,8 +69,8 @@ def _read(paths: Iterable[Path], verifier: ChainVerifier) -> list[RevocationList
 def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
     """Write `crls` to the first path in `copies` that can be written.
 
-    If no path can be written, the data directory's marker has no copy either, and the broker has
-    already warned of that at its start.
+    If no path can be written, the data directory's marker file has no copy either, and the broker
+    has already warned of that at its start.
     """
     for path in copies:
         try:
@@ -82,14 +83,17 @@ def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
 
 
 def write_set_aside(cache: Path, copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
-    """Store the CRLs that each of `crls` has set aside. Raises `IdentityError`."""
+    """Store the CRLs that are not in use, but whose revocations `crls` include (`set_aside`).
+
+    Raises `IdentityError`.
+    """
     if aside := [each for crl in crls for each in crl.set_aside]:
         write_copy([postdated_path(path) for path in copies], aside)
         crl_file.write(postdated_path(cache), aside)
 
 
 def postdated_path(cache: Path) -> Path:
-    """Return the file for CRLs that are set aside, usually because they are dated in the future."""
+    """Return the file for CRLs that are kept but not in use, such as those dated in the future."""
     # These CRLs need a separate file: if they were in the cache, earlier releases would use them in
     # place of the valid CRL.
     return cache.with_name(cache.name + ".postdated")
@@ -98,8 +102,8 @@ def postdated_path(cache: Path) -> Path:
 def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> None:
     """Update the CRLs in the file `target` wherever the broker's cache has newer ones.
 
-    Any CRL that is set aside but revokes further certificates goes into `postdated_path(target)`.
-    Raises `IdentityError` or `OSError`.
+    If a CRL that is kept but not in use revokes further certificates, it goes into
+    `postdated_path(target)`. Raises `IdentityError` or `OSError`.
     """
     if (cache := crl_cache_path(settings, config, shared=False)) is None:
         return
@@ -110,7 +114,7 @@ def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> Non
     if verifier.revocation_lists is not before:
         crl_file.write(target, verifier.revocation_lists)
     # Earlier releases refuse a backup that contains this file. So we write it only if a CRL that is
-    # set aside revokes further certificates.
+    # not in use revokes further certificates.
     if aside := [
         each
         for crl in verifier.revocation_lists

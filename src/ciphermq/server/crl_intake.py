@@ -64,7 +64,8 @@ class CrlIntake:
                 if any(der == crl.der for crl in verifier.revocation_lists):
                     return False
                 crl = await in_thread(RevocationList, der, verifier.authorities)
-            # Shielded: if the client disconnects now, revoked clients must still be disconnected.
+            # The client that sent the CRL may disconnect now, which cancels this call. Clients that
+            # the CRL revokes must still be disconnected, so shield the work.
             changed = await asyncio.shield(self._adopt(client, crl))
             crl.check_current(self._now_ms())
         except ReceiverFault as error:

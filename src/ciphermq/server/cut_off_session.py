@@ -14,7 +14,9 @@ from ciphermq.server.session import Session
 from ciphermq.transport.frame_connection import FrameConnection
 
 _NO_QUEUES: Final = "the server is cut off from RabbitMQ; its log and /health/ready have the reason"
-"""The same text is used for all causes, because a client needs no node's address."""
+"""The reason that clients get. It is the same for all causes, because a client doesn't need the
+address of a RabbitMQ node.
+"""
 
 _LOCAL: Final = frozenset(
     {
@@ -29,7 +31,7 @@ _LOCAL: Final = frozenset(
         FrameType.STATUS,
     }
 )
-"""The frames that this server can handle by itself, so the client need not leave for them."""
+"""The frames that this server can handle by itself, so a client that sends them may stay."""
 _FOR_THE_CATALOG: Final = frozenset(
     {
         FrameType.KEY_GET,
@@ -44,8 +46,8 @@ _FOR_THE_CATALOG: Final = frozenset(
 )
 """The frames that need the catalog.
 
-They are handled, but the client must still leave, because the network fault that cut off RabbitMQ
-may make them fail or hang too.
+They are handled, but the client is still sent to another server, because the network fault that cut
+off RabbitMQ may make them fail or hang too.
 """
 
 

@@ -1,8 +1,8 @@
 """Tracks other servers' changes to the key directory that this server has not read yet.
 
 A server that is cut off from the database still receives the other servers' notices of changes. A
-record that a notice names must not be served from memory until it has been read again, because the
-change may have replaced a key or removed a group's member.
+key record that a notice names must not be served from memory until it has been read again, because
+the change may have replaced a key or removed a group's member.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ import asyncio
 from typing import Final
 
 EVERYTHING: Final = ""
-"""The name for a change that may concern any record."""
+"""The name for a change that may concern any key record."""
 
 _MAX_NAMES: Final = 1000
-"""With more unread changes than this, all records are read again."""
+"""With more unread changes than this, all key records are read again."""
 
 
 class UnreadChanges:
-    """The names of the clients and groups whose records have changed and must be read again."""
+    """The names of the clients and groups whose key records have changed and must be read again."""
 
     def __init__(self) -> None:
         self._unread: dict[str, int] = {}
@@ -31,11 +31,11 @@ class UnreadChanges:
         return name in self._unread or EVERYTHING in self._unread
 
     def is_unreadable(self, name: str) -> bool:
-        """Whether the record may have changed, and an attempt to read it has failed."""
+        """Whether the key record may have changed, and an attempt to read it has failed."""
         return name in self._failed or EVERYTHING in self._failed
 
     def add(self, name: str) -> None:
-        """Note that a record has changed."""
+        """Note that another server has changed a key record."""
         if name not in self._unread and len(self._unread) >= _MAX_NAMES:
             name = EVERYTHING
         self._notices += 1
@@ -50,13 +50,13 @@ class UnreadChanges:
         return dict(self._unread)
 
     def done(self, name: str, number: int) -> None:
-        """Note that a record was read. It stays unread if a newer notice has arrived meanwhile."""
+        """Note that a key record was read. It stays unread if it has changed again meanwhile."""
         self._failed.discard(name)
         if self._unread.get(name) == number:
             del self._unread[name]
 
     def failed(self, name: str) -> bool:
-        """Note that a record could not be read; return whether this is the first failure."""
+        """Note that a key record could not be read; return whether this is the first failure."""
         # Move the name to the end, so that a damaged record doesn't block the reading of the
         # others.
         if (number := self._unread.pop(name, None)) is None:

@@ -51,7 +51,7 @@ from ciphermq.server.lost_names import LostNames
 from ciphermq.server.restored_groups import RestoredGroups
 
 _DELETED: Final = b""
-"""The value that replaces a deleted group's record.
+"""The value that replaces a deleted group's key record in the catalog.
 
 The version stays in the catalog, so that no earlier record of that name is accepted again, and
 nobody else can declare the group's queue.
@@ -60,12 +60,12 @@ nobody else can declare the group's queue.
 # A notice to other servers is a group's name, or begins with one of these prefixes. Older servers
 # take a prefixed notice for a group's name, find no such group, and ignore the notice.
 _KEY_NOTICE: Final = "key "
-"""The prefix of a notice that a client has registered a record. The client's name follows."""
+"""The prefix of a notice that a client has registered a key record. The client's name follows."""
 _CRL_NOTICE: Final = "crl "
 """The prefix of a notice that a server has begun to use a CRL. The CRL's number follows."""
 
 _RETRY: Final = 1.0
-"""Seconds between attempts to read a changed record."""
+"""Seconds between attempts to read a key record that another server has changed."""
 _COMPARE_INTERVAL: Final = 5.0
 """Seconds between comparisons of the groups in memory with the catalog's."""
 
@@ -73,7 +73,7 @@ _log = get_logger("server")
 
 
 class _Registered(NamedTuple):
-    """What is cached of a group's newest record."""
+    """What is cached of a group's newest key record."""
 
     version: int
     members: frozenset[str]
@@ -116,8 +116,9 @@ class KeyDirectory:
         """Return the newest CRL in use (DER); raise `NotFound` if there is none.
 
         `known` contains the SHA-256 digests of the CRLs that the client has. If the newest CRL is
-        among them, an unknown CRL that is in use or set aside is returned instead, if there is one.
-        With `only_new`, empty bytes take the place of a known CRL and of `NotFound`.
+        among them, a CRL that the client lacks is returned instead, if the broker has one. That CRL
+        may be one that the broker keeps but doesn't use, such as a CRL dated in the future. With
+        `only_new`, empty bytes take the place of a known CRL and of `NotFound`.
         """
         in_use = sorted(self._verifier().revocation_lists, key=lambda crl: -crl.number)
         if not in_use and not only_new:
@@ -128,7 +129,7 @@ class KeyDirectory:
         return b"" if only_new else in_use[0].der
 
     async def put(self, client: str, record: bytes, now_ms: int) -> None:
-        """Verify and store `client`'s own record, and create its inbox.
+        """Verify and store `client`'s own key record, and create its inbox.
 
         Raises `AccessRefused` for another client's record, `PreconditionFailed` for an old version
         or if a queue has the inbox's name, `BadRequest` for an invalid record, `Unavailable` if the
@@ -192,12 +193,11 @@ class KeyDirectory:
         return False
 
     async def registered(self, client: str) -> bool:
-        """Whether a client or group of that name was ever registered, so that others seal for
-        it."""
+        """Whether a client or group of that name was ever registered, so others may seal to it."""
         return await self._record(client) is not None
 
     async def get(self, client: str) -> bytes:
-        """Return the newest record of a client or group.
+        """Return the newest key record of a client or group.
 
         Raises `NotFound` if there is none, `CatalogError` if that can't be known now.
         """
@@ -246,7 +246,7 @@ class KeyDirectory:
         self._engine.tell_servers(f"{_CRL_NOTICE}{self.crl_number}")
 
     async def watch(self, on_members: Callable[[], Awaitable[None]]) -> None:
-        """Read the records that have changed, until cancelled.
+        """Read the key records that other servers have changed, until cancelled.
 
         `on_members` is called when a group may have lost members.
         """
@@ -280,7 +280,7 @@ class KeyDirectory:
                 await asyncio.sleep(_RETRY)
 
     async def _compare_groups(self) -> None:
-        """Find the changes whose notices were lost, or sent while this server was starting."""
+        """Find changed groups whose notices were lost, or sent while this server was starting."""
         before: dict[str, int] = {}
         while not _is_cancelled():
             with suppress(CatalogError):  # the catalog itself logs an outage
@@ -325,7 +325,7 @@ class KeyDirectory:
                     self._unreadable(group, error)
 
     async def restore_group_queues(self) -> None:
-        """Recreate the queues of groups whose records have survived a loss of the journal.
+        """Recreate the queues of groups whose key records survived a loss of the journal.
 
         A group's owner sees that the broker still has the record, so it would not register the
         group again.
@@ -489,7 +489,7 @@ def _is_cancelled() -> bool:
 
 @contextmanager
 def _refusing(what: str) -> Iterator[None]:
-    """Turn an error about a record into a refusal for its owner. `what` names the record."""
+    """Turn an error about a key record into a refusal for its owner. `what` names the record."""
     try:
         yield
     except KeyRecordRolledBack as error:

@@ -61,7 +61,9 @@ class _BoundedQueueHandler(QueueHandler):
         self._drops_reported = 0
         self._notes_put = 0
         self.notes_written = 0
-        """How many of the queued message lines are written; the listener thread counts them."""
+        """How many of the queued lines about individual messages the listener thread has
+        written.
+        """
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
         # The traceback is formatted here: as an object it would keep the local variables of every

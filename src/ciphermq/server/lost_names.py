@@ -1,14 +1,14 @@
-"""After a loss of data, reserves the former names for their owners and makes other clients wait.
+"""After a loss of data, reserves the names of former queues and exchanges for their owners.
 
 An empty broker would give each name to the first client that declares it, and would tell senders
-that their receivers don't exist. So for `RECOVERY_PERIOD` the broker expects the names on its last
-saved list to be declared again (`ciphermq.server.storage.names`). Only the former owner may declare
-such a name, and whoever needs it meanwhile gets `Unavailable`, which clients of every version
-retry.
+that their receivers don't exist. So for `RECOVERY_PERIOD` the broker expects (*awaits*) the names
+on its last saved list to be declared again (`ciphermq.server.storage.names`). Only the former owner
+may declare such a name, and whoever needs it meanwhile gets `Unavailable`, which clients of every
+version retry.
 
 The list may be lost, too. Then the broker falls back on two things: it protects the names that the
-access rules mention, and when a client registers its key, the broker deletes any plain queue that
-has taken the name of that client's inbox.
+access rules mention, and when a client registers its key record, the broker deletes any plain queue
+that has taken the name of that client's inbox.
 """
 
 from __future__ import annotations
@@ -35,23 +35,26 @@ from ciphermq.server.engine.interface import Engine
 from ciphermq.server.storage.names import RECOVERY, NameList, read_names, write_names
 
 RECOVERY_PERIOD: Final = 30 * limits.DAY  # limit
-"""How long a broker that has lost its data reserves the former names.
+"""How long a broker that has lost its data reserves its former queues' and exchanges' names.
 
-A group's record is valid for the same time, so its owner must connect within this period anyway.
+A group's key record is valid for the same time, so its owner must connect within this period
+anyway.
 """
 
 UNKNOWN_NAME_WAIT: Final = 3600  # limit
-"""How long a broker that has lost both its data and its list of names tells clients to retry when a
-name is missing.
+"""How long a broker tells clients to retry when a queue or exchange is missing, if it has lost both
+its data and its list of their names.
 
 Afterwards a mistyped name gets its usual error again.
 """
 
 _COMPARE_INTERVAL: Final = 10.0
-"""Seconds between updates of the list, which add what other servers of a cluster have declared."""
+"""Seconds between updates of the saved list of queues and exchanges. These updates add what other
+servers of a cluster have declared.
+"""
 _PAUSE_FACTOR: Final = 20
-"""After each update of the list, pause this many times as long as building it took, so that the
-updates use little of the event loop's time.
+"""After each update of the list of names, pause this many times as long as building it took, so
+that the updates use little of the event loop's time.
 """
 
 Kind = Literal["queue", "exchange"]
@@ -60,7 +63,7 @@ _log = get_logger("server")
 
 
 class LostNames:
-    """Tracks which names must be declared again after a loss of data.
+    """Tracks which queues and exchanges must be declared again after a loss of data.
 
     It also saves the list of all names, in case of a future loss.
     """
@@ -73,16 +76,18 @@ class LostNames:
         self._audit = audit
         self._now_ms = now_ms
         self.store_id = ""
-        """An id that changes when all queues or all key records are lost, or by `note_loss`."""
+        """An id that tells clients of a loss of data. It changes when all queues or all key records
+        are lost, and with `note_loss`.
+        """
         self._suffix = ""
         self.has_group: Callable[[str], bool] = lambda _: False
-        """Whether the broker has a group's record; set by the key directory."""
+        """Whether the broker has a group's key record; set by the key directory."""
         self._awaited: NameList | None = None
         self._path = Path()
         self._changed = asyncio.Event()
 
     def start(self, directory: Path, *parts: str) -> None:
-        """Compute the store id, and load the awaited names from the data `directory`.
+        """Compute `store_id`, and load the names to reserve from the data `directory`.
 
         `parts` are the ids of the catalog and the journal.
         """
@@ -99,12 +104,12 @@ class LostNames:
             )
 
     def note_loss(self, loss_id: str) -> None:
-        """Change the store id's suffix (after a ``+``), because queues have lost messages."""
+        """Change the suffix of `store_id` (after a ``+``), because queues have lost messages."""
         self._suffix = f"+{loss_id}" if loss_id else ""
         self.store_id = self.store_id.partition("+")[0] + self._suffix
 
     def _recovery(self, seconds: int = RECOVERY_PERIOD) -> NameList | None:
-        """Return the awaited names, or None unless data was lost less than `seconds` ago."""
+        """Return the reserved names if data was lost less than `seconds` ago, or else None."""
         awaited = self._awaited
         if awaited is None or not awaited.since_ms:
             return awaited
@@ -117,7 +122,7 @@ class LostNames:
 
     @property
     def count(self) -> int:
-        """How many names from before the loss have not been declared or registered again."""
+        """How many lost inboxes, queues and exchanges have not been created again."""
         awaited = self._recovery() or NameList()
         return len(awaited.inboxes) + len(awaited.queues) + len(awaited.exchanges)
 
@@ -206,7 +211,7 @@ class LostNames:
     # --- waiting --------------------------------------------------------------------------------
 
     def deferred(self, client: str, wanted: Header | frames.Request, error: Refused) -> Refused:
-        """Return `Unavailable` if `error` is caused by an awaited name, or else `error` itself."""
+        """Return `Unavailable` if a lost queue or exchange caused `error`, or else `error`."""
         awaited = self._recovery()
         if awaited is None or not isinstance(error, NotFound | Unroutable | AccessRefused):
             return error
@@ -227,7 +232,7 @@ class LostNames:
         return error
 
     def _should_wait(self, awaited: NameList, client: str, kind: Kind, name: str) -> bool:
-        """Whether `client` should wait for a missing name.
+        """Whether `client` should wait for a missing queue or exchange to be declared again.
 
         It never waits for a queue or exchange that it must declare itself.
         """
@@ -245,8 +250,8 @@ class LostNames:
     async def keep_list(self, paths: Sequence[Path]) -> None:
         """Keep two lists of names up to date on the disk, until cancelled.
 
-        The list of all names goes to one of `paths`, and the list of awaited names into the data
-        directory.
+        The list of all names goes to one of `paths`, and the list of names that are reserved after
+        a loss into the data directory.
         """
         loop = asyncio.get_running_loop()
         written: list[NameList | None] = [None, None]
@@ -267,7 +272,7 @@ class LostNames:
                     written[index] = names
                 except OSError as error:
                     # If no directory is writable, the broker has already warned that it can't copy
-                    # its marker.
+                    # its marker file.
                     if not failed and error.errno not in (errno.EROFS, errno.EACCES, errno.ENOENT):
                         _log.warning("the list of names can't be written", reason=str(error))
                         failed = True
@@ -278,7 +283,7 @@ class LostNames:
                     await self._changed.wait()
 
     def all_names(self) -> NameList:
-        """Return the names that exist, and those that are awaited."""
+        """Return the queues and exchanges that exist, and the lost ones that are reserved."""
         if (awaited := self._recovery()) is not None:
             self._forget_existing(awaited)  # another server may have created some
         names = _copy(awaited) or NameList(complete=True)

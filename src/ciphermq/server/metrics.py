@@ -1,7 +1,8 @@
 """The broker's metrics for Prometheus.
 
 Most metrics are totals that the broker counts anyway. Only the queues take time, as there may be
-many thousands. They are written in slices, and the event loop handles messages between the slices.
+many thousands. Their metrics are written a few at a time, and the event loop handles messages in
+between.
 
 `FAMILIES` and `QUEUE_FAMILIES` are also the source of the table in the docs.
 """
@@ -213,7 +214,7 @@ class MetricSources(NamedTuple):
 
 
 async def page(sources: MetricSources, *, names: bool) -> bytes:
-    """Return the whole page; `names` adds metrics by the names of queues and clients."""
+    """Return the text of all metrics; `names` adds metrics by the names of queues and clients."""
     queues = _Queues(sources.context.now_ms(), sources.cluster, names=names)
     engine = sources.context.engine
     waiting = iter(engine.queue_names())
@@ -253,7 +254,7 @@ class _Queues:
     def add(self, queues: list[QueueInfo], oldest_message_ms: Mapping[str, int]) -> None:
         """Add the queues to the sums, and format their lines up to `HTTP_METRIC_QUEUES` queues.
 
-        Payload queues are left out, because no consumer waits for their chunks.
+        The queues of large payloads are left out, because no consumer waits for their chunks.
         """
         queues = [info for info in queues if parse_queue(info.spec.name) is None]
         self._count += len(queues)
@@ -299,7 +300,7 @@ class _Queues:
         )
 
     def sums(self) -> dict[str, Values]:
-        """Return the sums over all queues, named or not."""
+        """Return the sums over all queues, including those without metrics of their own."""
         sums: dict[str, Values] = {
             "queues": [((), self._count)],
             "messages_ready": [((), self._ready)],
@@ -316,7 +317,7 @@ class _Queues:
         return sums
 
     def text(self) -> Iterator[bytes]:
-        """Iterate over the text of the lines, one family at a time."""
+        """Iterate over the text of the individual queues' lines, one metric at a time."""
         for family, metric, lines in zip(QUEUE_FAMILIES, self._metrics, self._lines, strict=True):
             if lines:
                 head = f"# HELP {metric} {family.help}\n# TYPE {metric} {family.kind}\n"

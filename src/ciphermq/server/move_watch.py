@@ -18,7 +18,9 @@ from ciphermq.server.storage.move_note import MoveFile, MoveStep
 
 _POLL_INTERVAL: Final = 0.5
 _REPORT_AFTER: Final = 0.05
-"""Seconds to wait for partly moved queues before the wait is reported in the move note."""
+"""Seconds to wait for partly moved queues before the file that records the move reports the
+wait.
+"""
 
 _log = get_logger("server")
 
@@ -51,7 +53,7 @@ async def watch_for_move(
 
 
 async def _finish_queues(file: MoveFile, move: EngineMove) -> None:
-    """Finish moving the partly moved queues. If that takes a while, report it in the note."""
+    """Finish moving the partly moved queues. If that takes a while, report it in `file`."""
     reason = "queues that are partly moved come first"
     report = asyncio.get_running_loop().call_later(_REPORT_AFTER, file.noticed, reason)
     try:

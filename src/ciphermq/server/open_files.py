@@ -13,9 +13,9 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 
 DESCRIPTOR_RESERVE: Final = 160  # limit
-"""File descriptors that are reserved for other uses than connections: 64 segments that are being
-read, those that are being written, the catalog, logs, listening sockets, and connections that are
-being refused.
+"""File descriptors that are reserved for other uses than connections: 64 journal segments that are
+being read, those that are being written, the catalog, logs, listening sockets, and connections that
+are being refused.
 """
 
 _MAX_OPEN_FILES: Final = 1 << 20
@@ -48,8 +48,8 @@ def connections_possible(wanted: int) -> int:
 def allow_all_open_files() -> None:
     """Raise the limit of open files as far as allowed.
 
-    libzmq accepts connections by itself, so the broker can't count or refuse connections that stay
-    silent.
+    libzmq accepts connections by itself, so the broker can't count or refuse ZeroMQ connections
+    that stay silent. It therefore can't know how many descriptors it needs.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY:

@@ -70,7 +70,7 @@ class PublishHandler:
         return len(self._confirms.waiting)
 
     def publish(self, frame: PublishFrame) -> None:
-        """Handle a PUBLISH frame; raise `ResourceLimit` if the client exceeds its window."""
+        """Handle a PUBLISH frame; raise `ResourceLimit` if too many are unconfirmed."""
         seq, context, waiting = frame.seq, self._context, self._confirms.waiting
         context.counters["publishes"] += 1
         if len(waiting) >= context.max_publish_window:
@@ -102,7 +102,8 @@ class PublishHandler:
     def _publish_transient(self, seq: int, header: Header, sealed: Sealed) -> None:
         """Pass a transient batch to a consumer.
 
-        It is not traced, because that would write to the disk.
+        A transient batch is never stored. So it is not recorded for ``ciphermq trace`` either,
+        because that would write to the disk.
         """
         if sealed[:1] == v1_format.START:
             raise BadRequest("a message of CipherMQ 1.x can't be transient")
@@ -232,8 +233,8 @@ def _is_timely(header: Header, now_ms: int) -> bool:
 def _check_times(header: Header, now_ms: int, unconfirmed_ms: int) -> None:
     """Raise `BadRequest` if the batch has expired, or if its time can't be right.
 
-    `unconfirmed_ms` is the size of an unconfirmed forward jump of the clock. It is subtracted from
-    `now_ms`, so that no batch expires because of that jump.
+    `unconfirmed_ms` is the size of a forward jump of the broker's clock that no client has
+    confirmed. It is subtracted from `now_ms`, so that no batch expires because of that jump.
     """
     ahead_ms = header.created_ms - now_ms
     if ahead_ms > _SKEW_MS:

@@ -57,7 +57,7 @@ def _invalid_crl(state: TlsState, authority: x509.Certificate, now_ms: int) -> s
         return None
     # A renewed CA certificate has the key of the former one, and shares its CRL.
     key = authority.public_key()
-    renews = state.verifier.renews  # with self-renewal, OpenSSL ignores dates
+    renews = state.verifier.renews  # with self-renewal of certificates, OpenSSL ignores dates
     for crl in state.verifier.revocation_lists if renews else state.in_context:
         if crl.issuer.subject == authority.subject and crl.issuer.public_key() == key:
             what = f"the CRL (number {crl.number})"

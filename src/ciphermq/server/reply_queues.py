@@ -28,8 +28,7 @@ class ReplyQueues:
         """Create the tracker. Deletions are recorded in `audit`, and `reuses` enables reuse."""
         self._reuses = reuses
         self._returned: dict[str, dict[str, None]] = {}
-        """For each client, the returned queues that wait for reuse, in the order of their return.
-        """
+        """For each client, the reply queues that it has handed back for reuse, oldest first."""
         self._audit = audit or NoTrail()
         self._names: dict[str, None] = {}
         self._unused: set[str] = set()
@@ -41,16 +40,16 @@ class ReplyQueues:
             self._names[source] = None
 
     def keeps(self, queue: str) -> bool:
-        """Whether this is a reply queue that is kept when its client returns it."""
+        """Whether this is a reply queue that is kept for reuse when its client hands it back."""
         return self._reuses and reply_queue_owner(queue) is not None
 
     def keep(self, queue: str) -> None:
-        """Keep a reply queue that its client has returned, for that client's next connection."""
+        """Keep a reply queue that its client has handed back, for its next connection."""
         self._returned.setdefault(reply_queue_owner(queue) or "", {})[queue] = None
         self.note(queue)
 
     def unused(self, engine: Engine, wanted: str) -> str | None:
-        """Return a kept queue that can take the place of the new reply queue `wanted`."""
+        """Return a queue kept for reuse that can replace the new reply queue `wanted`, or None."""
         returned = self._returned.get(reply_queue_owner(wanted) or "", {})
         return next((name for name in reversed(returned) if engine.queue(name) is not None), None)
 
@@ -100,7 +99,7 @@ async def _delete(engine: Engine, name: str) -> bool:
     """Delete a queue unless it has consumers; return whether it is gone.
 
     The engine checks for consumers once more, because in a cluster the counts that we saw are
-    stale, and read 0 while a queue is slow.
+    stale, and show no consumers while a queue is slow.
     """
     try:
         await engine.delete_queue(name, if_unused=True)

@@ -1,4 +1,4 @@
-"""Withholds group records that were restored from a backup from senders that they would endanger.
+"""Withholds a group's key record after a restore from a backup, if it could endanger a sender.
 
 A member that was added after the backup has the group key of the restored record, but the record
 doesn't list that member's certificate. If the certificate is revoked, a sender can't tell that a
@@ -67,13 +67,13 @@ def _read(path: Path) -> dict[str, int] | None:
 
 
 class RestoredGroups:
-    """Withholds restored records whose keys a thief may have."""
+    """Withholds the groups' key records from a backup whose group keys a thief may have."""
 
     def __init__(self) -> None:
         self._versions: dict[str, int] = {}
 
     async def load(self, directory: Path, catalog: Catalog) -> None:
-        """Learn which records were restored, if any. Raises `StoreError` or `CatalogError`."""
+        """Learn which groups' records are from a backup. Raises `StoreError` or `CatalogError`."""
         path = directory / RESTORED_GROUPS
         if (versions := _read(path)) is None:
             versions = await catalog.group_versions()

@@ -172,8 +172,8 @@ class Server:
             message_log=message_log or MessageLog(),
             refusals=refusals,
             audit=self.audit,
-            # Only the cluster's engine lacks transient delivery. There each new queue costs a Raft
-            # group, so reply queues are reused.
+            # Reply queues are reused in a cluster, where each new queue costs RabbitMQ a Raft
+            # group. We recognise the cluster's engine because it alone has no transient delivery.
             reply_queues=ReplyQueues(self.audit, reuses=not transient.enabled),
             key_services=_key_services(settings),
             crls=crls if takes_crls and settings.tls.crl_path is not None else None,
@@ -234,7 +234,7 @@ class Server:
             await self.stop()
 
     async def start(self) -> HostPort:
-        """Open the stores, then listen; return the bound address."""
+        """Open the catalog and the engine, then listen; return the bound address."""
         self._failure = asyncio.get_running_loop().create_future()
         engine, catalog = self._engine, self._catalog
         engine.on_failure(self._failed)
@@ -312,8 +312,9 @@ class Server:
             if self._sharing is not None:
                 await self._sharing.compare()  # compare again: the engine's start can take minutes
             directory = self._settings.storage.directory
-            # Only the embedded engine changes its store id after a restore. All servers of a
-            # cluster need the same id, and a restore doesn't affect their queues.
+            # The store id tells clients of a loss of data. Only the embedded engine changes it
+            # after a restore. All servers of a cluster need the same id, and a restore doesn't
+            # affect their queues.
             if self._settings.engine.kind == "embedded":
                 self.context.lost_names.note_loss(last_loss(directory))
             self.context.lost_names.start(directory, catalog.identity, engine.journal_id())
@@ -469,7 +470,7 @@ class Server:
             self._failure.set_exception(error)
 
     def _remind(self) -> None:
-        """Log what is about to expire, at the start and every day."""
+        """Log the certificates and CRLs that expire soon, at the start and every day."""
         self._reminder = asyncio.get_running_loop().call_later(limits.DAY, self._remind)
         for warning in self._tls.warnings(self._now_ms()):
             _log.warning(warning)
@@ -482,7 +483,7 @@ class Server:
         self._access_rules.reload_soon()
 
     async def _recheck_sessions(self) -> None:
-        """End the connections whose certificates are not accepted with the new files."""
+        """End the connections whose certificates are not accepted with the new CA or CRL."""
         if self._serving:  # the engine has started
             self.context.keys.broadcast_crl_number()
         self.web.end_logins()

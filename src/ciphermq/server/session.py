@@ -84,7 +84,7 @@ class Session:
         self._writable = asyncio.Event()
         self._closing = False
         self._other_clock_ms: int | None = None
-        """The client's time minus the steady clock's time, or None.
+        """The client's time minus the broker's monotonic time, or None.
 
         It is set only while the client's clock disagrees with the time in the broker's HELLO.
         """
@@ -195,12 +195,12 @@ class Session:
         if abs(client_ms - self._context.now_ms()) <= limits.CLOCK_SKEW * 1000:
             self._other_clock_ms = None
             # Send the corrected time along, because the client may be unable to reconnect until the
-            # CA has replaced a postdated CRL.
+            # CA has replaced a CRL that is dated in the future.
             reason = "the broker's clock was corrected"
             self.connection.send(Reconnect(reason=reason, now_ms=self._context.now_ms()))
 
     def follow_store(self) -> None:
-        """Have the client reconnect, because only a HELLO carries the new store id."""
+        """Ask the client to reconnect after a loss of data: only a HELLO has the new store id."""
         if self.connection.open:
             self.connection.send(Reconnect(reason="a queue has lost its messages"))
 

@@ -52,7 +52,7 @@ _log = get_logger("server")
 
 
 class TlsReloader(Reloader):
-    """Holds the present state, and replaces it when the files change."""
+    """Holds the current `TlsState`, and replaces it when the certificate files change."""
 
     def __init__(
         self,
@@ -81,8 +81,8 @@ class TlsReloader(Reloader):
         self._now_ms = now_ms
         self._steady = SteadyClock()
         self._started_ms = self._steady()
-        # Take the stamps before reading, so that a file that is replaced during the read looks new
-        # at the next check.
+        # Note the files' sizes and times before reading, so that a file that is replaced during the
+        # read looks new at the next check.
         self._seen = self._stamps()
         state = load(files, tls_1_2=tls_1_2, renewed=renewed)
         self._of_files = state.verifier
@@ -101,7 +101,7 @@ class TlsReloader(Reloader):
     # --- present state ------------------------------------------------------------------------
 
     def context(self) -> ssl.SSLContext:
-        """Return the context for a handshake that begins now."""
+        """Return the TLS context for a handshake that begins now."""
         state = self.current
         if state.verifier.renews:
             self.ignores_dates = True
@@ -113,7 +113,7 @@ class TlsReloader(Reloader):
         return self.current.verifier
 
     def warnings(self, now_ms: int) -> list[str]:
-        """Return the present state's warnings for the operator."""
+        """Return warnings for the operator about the current certificates and CRLs."""
         return self.current.warnings(now_ms, (self._steady() - self._started_ms) / 1000)
 
     def check_client(self, certificate: bytes, context: ssl.SSLContext) -> None:
@@ -167,19 +167,19 @@ class TlsReloader(Reloader):
             )
 
     def _with_crls_cached(self, state: TlsState, stamps: _Stamps) -> TlsState:
-        """Write the verifier's CRLs, and return `state` with a context that contains them if
-        possible.
+        """Cache the verifier's CRLs; return `state`, if possible with them in its TLS context.
 
-        `stamps` belong to the files that `state` was read from. Building a context reads those
-        files again. So if they have changed, no context is built, because nobody has checked the
-        new files.
+        `stamps` are the sizes and times of the files that `state` was read from. Building a context
+        reads those files again. So if they have changed, no context is built, because nobody has
+        checked the new files.
         """
         crls = state.verifier.revocation_lists
         if self._cache is None:
             return state
         write_copy(self._copies, crls)
         try:
-            # Write these first: a CRL that is now set aside may be the one in the cache.
+            # Write the CRLs that are kept but not in use first. One of them may have been in use
+            # until now, and the next line overwrites it in the cache.
             write_set_aside(self._cache, self._copies, crls)
             crl_file.write(self._cache, crls)
             self._on_disk = crls
@@ -230,7 +230,10 @@ class TlsReloader(Reloader):
         return True
 
     def _has_due_crl(self) -> bool:
-        """Whether a CRL in `crl_path`, or one that is set aside, has become valid and is unused."""
+        """Whether an unused CRL has become valid, and should replace the CRL in use.
+
+        Such a CRL is in `crl_path`, or was kept earlier, for example because of a future date.
+        """
         in_use = self.current.verifier.revocation_lists
         return crl_merge.merge(in_use, self._of_files.revocation_lists, self._now_ms()) != in_use
 
@@ -281,7 +284,7 @@ class TlsReloader(Reloader):
         """Whether the files were replaced while they were read; if so, schedule another check."""
         if await asyncio.to_thread(self._stamps) == stamps:
             return False
-        self._seen = ()  # forget the stamps, so that any files look new at the next check
+        self._seen = ()  # so that any files look new at the next check
         asyncio.get_running_loop().call_later(_SETTLE, self._woken.set)
         return True
 

@@ -32,10 +32,12 @@ from ciphermq.transport import tls
 RENEWED: Final = "renewed-server.crt"
 
 RENEWAL_OVERDUE: Final = 6 * 3600  # limit
-"""Seconds without a new CRL after which a broker that uses self-renewal warns."""
+"""Seconds without a new CRL after which a broker warns, if certificates renew themselves."""
 
 _TIMER_WAIT: Final = 2 * 3600
-"""Seconds after a server's start in which a healthy hourly timer may not have reached it yet."""
+"""Seconds after a server's start in which it doesn't warn of an overdue CRL, because the CA's
+hourly timer may not have reached the server yet.
+"""
 
 
 class TlsState(NamedTuple):
@@ -69,8 +71,8 @@ class TlsState(NamedTuple):
     def check_start(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
         """Check the dates at the server's start, as `check_dates` does.
 
-        With self-renewal, a server whose certificate has expired may start, so that the CA can
-        reach it and renew it. It serves no messages until then.
+        If certificates renew themselves, a server whose certificate has expired may start, so that
+        the CA can reach it and renew it. It serves no messages until then.
         """
         if not self.verifier.renews or now_ms < dates.validity_ms(self.certificate)[0]:
             self.check_dates(path, now_ms, lists=lists)
@@ -123,7 +125,7 @@ class TlsState(NamedTuple):
     def on_schedule(self, now_ms: int) -> dict[str, bool]:
         """Return whether the automatic renewal of the certificate and of the CRL is on time.
 
-        The keys are those of `expiries_ms`. Whatever no program renews is left out.
+        The result has the same keys as `expiries_ms`, but leaves out what no program renews.
         """
         verifier, found = self.verifier, {}
         if verifier.renews or verifier.dedicated:
@@ -134,7 +136,7 @@ class TlsState(NamedTuple):
         return found
 
     def renewal_age(self, now_ms: int) -> float | None:
-        """Return the seconds since the CA's timer issued the CRL, or None without self-renewal."""
+        """Return the age in seconds of the CRL, or None unless certificates renew themselves."""
         lists = [crl for crl in self.verifier.revocation_lists if crl.grace_days is not None]
         if not lists:
             return None
@@ -180,8 +182,8 @@ class TlsState(NamedTuple):
 def _command(name: str, certificate: Path) -> str:
     """Return a ``ciphermq ca`` command line that works here.
 
-    If the CA is beside the server's directory, as ``ciphermq init`` creates it, the command names
-    its place.
+    If the CA is beside the server's directory, as ``ciphermq init`` creates it, the command
+    includes the option ``--home`` that finds the CA.
     """
     home = certificate.absolute().parent.parent
     if (home / "ca" / authority.CERTIFICATE).is_file():
@@ -235,7 +237,7 @@ def load(files: TlsSection, *, tls_1_2: bool = False, renewed: Path | None = Non
 
 
 def make_context(files: TlsSection, revocations: Path | None, tls_1_2: bool) -> ssl.SSLContext:
-    """Return a context of these files, with the CRLs of the file `revocations`."""
+    """Return a TLS context for these files, with the CRLs in the file `revocations`."""
     password = files.key_password()
     try:
         return tls.server_context(

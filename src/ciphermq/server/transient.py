@@ -68,7 +68,7 @@ class SharesCredit(Protocol):
     """An engine whose consumers are all in this process, and can take transient batches."""
 
     def take_credit(self, consumer: int, messages: int) -> bool:
-        """Take a consumer's credit for transient messages; return False if it has none."""
+        """Use a consumer's credit for transient (unstored) messages; return False if it can't."""
 
 
 @dataclass(slots=True)
@@ -102,7 +102,7 @@ class _TransientBatch:
 
 
 class TransientQueues:
-    """Passes transient batches to the consumers of one server."""
+    """Passes transient batches, which are never stored, to the consumers of one server."""
 
     def __init__(self, engine: Engine, now_ms: Callable[[], int]) -> None:
         self._engine = engine
@@ -111,7 +111,7 @@ class TransientQueues:
         self.enabled = self._credit is not None
         """Whether the engine supports transient batches.
 
-        If not, they are stored like all others.
+        If not, batches that are published as transient are stored like all others.
         """
         self.counters = Counters("transient_messages", "transient_dropped")
         self.memory = 0

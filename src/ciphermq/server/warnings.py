@@ -1,4 +1,4 @@
-"""Warnings for operators about the stores, which the status and the page both show."""
+"""Warnings for operators about the catalog, which the status and the web page both show."""
 
 from __future__ import annotations
 

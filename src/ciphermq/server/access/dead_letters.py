@@ -19,7 +19,9 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.access.policy import Access, Action, Resource, ResourceKind
 
 _MAX_REPORTED: Final = 1024
-"""Maximum routes remembered as reported. Otherwise each dead letter would repeat the warning."""
+"""How many warnings about dead letters' routes are remembered. A warning is remembered so that it
+is not repeated for each dead letter.
+"""
 _ALLOWED: Final = (
     "dead letters go into another client's queue without a rule that allows it: add the rule, "
     'and set access.foreign_dead_letters = "refuse"'

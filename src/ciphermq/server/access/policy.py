@@ -7,9 +7,9 @@ may, because acking messages that one can't decrypt destroys them.
 
 Rules in ``[access]`` replace ownership for the clients that they name: such a client may only do
 with queues and exchanges what a rule grants. The client still keeps its inbox, its queues for
-replies and receipts, its key, its groups and the batches that it published. No rule restricts
-administrators, and a rule that has ``keep_ownership``, or only grants ``dead-letter``, restricts
-nobody.
+replies and receipts, its key record, its groups and the batches that it published. No rule
+restricts administrators, and a rule that has ``keep_ownership``, or only grants ``dead-letter``,
+restricts nobody.
 
 The queue of a group is an inbox with several clients: the members in the newest record that the
 group's owner has signed. Rules neither add nor remove members.
@@ -91,7 +91,7 @@ class ResourceKind(Enum):
 
 
 class Resource(NamedTuple):
-    """A resource and its owner: the client whose batch, key or queue it is, or empty."""
+    """A resource and its owner: the client whose batch, key record or queue it is, or empty."""
 
     kind: ResourceKind
     name: str = ""
@@ -381,8 +381,8 @@ class Access:
             decision = self.explain(client, action, resource)
             rule = f"; a rule that would allow it: {decision.rule}" if decision.rule else ""
             reason = decision.reason
-            # A client with rules must not learn whether the queue exists, so it always gets the
-            # hint.
+            # A client with rules must not learn whether the queue exists, so it gets the hint about
+            # a missing group in either case.
             if not resource.owner or self.has_rules(client):
                 reason += _missing_group_hint(action, resource)
             raise AccessRefused(f"{client!r} may not {action.value} {resource}: {reason}{rule}")
@@ -394,7 +394,8 @@ def queue_to_declare(name: str, client: str) -> Resource:
         raise AccessRefused(
             f"{name!r} can't be declared: a dead-letter queue is made with the first dead letter"
         )
-    # A plain queue with the inbox's name would prevent the client from registering a key.
+    # A plain queue with the inbox's name would prevent the client from registering its key record,
+    # which creates the inbox.
     if name == client:
         raise AccessRefused(f"the inbox {name!r} can't be declared: it comes with your key record")
     if (payload := parse_queue(name)) is not None:

@@ -30,9 +30,11 @@ from ciphermq.server.settings.loader import has_section
 from ciphermq.server.settings.server import sections
 
 _SETTLE: Final = 0.2
-"""Seconds between the two reads of a requested reload."""
+"""Seconds between two reads of the file, which must agree, when an operator asks for a reload."""
 _SETTLE_UNASKED: Final = 2.0
-"""Seconds between the two reads of an automatic reload, unless checks are more frequent."""
+"""Seconds between two reads of the file, which must agree, in an automatic reload. The wait is
+shorter if the file is checked more often than this.
+"""
 _CHANGES_LOGGED: Final = 10
 _SECTION: Final = "access"
 
@@ -87,8 +89,8 @@ class AccessReloader(Reloader):
         self._settle_unasked = max(_SETTLE, min(_SETTLE_UNASKED, settings.tls.reload_seconds))
         self._path = path
         self._seen: Stamp | None = None
-        """The stamp of the file when it was last read. It is None at first, because the file may
-        have changed since `settings` were read.
+        """What `stamp` returned for the file when it was last read. It is None at first, because
+        the file may have changed since `settings` were read.
         """
         self.counters = Counters("access_reloads", "access_reloads_failed")
 

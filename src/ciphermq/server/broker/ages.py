@@ -28,7 +28,7 @@ def oldest_message_ms(queue: Queue) -> int:
 
 
 def needs_key(entry: QueueEntry) -> bool:
-    """Whether a receiver should keep the key that an entry is sealed to.
+    """Whether a receiver should keep the decryption key that an entry's batch is sealed to.
 
     Dead letters from a sender that the receiver has refused don't count. Otherwise that sender
     could stop the receiver from deleting its old keys.
@@ -51,7 +51,8 @@ def _sealing_times(state: BrokerState, queue: Queue, since_ms: int) -> Iterator[
         batch = entry.batch
         yield batch.id >> TIME_SHIFT
         if state.payloads.found and state.payloads.is_manifest(batch.sender, batch.id):
-            # After a resumed upload, the first chunk can be days older than the manifest.
+            # This batch is the manifest of a large payload. If the upload was resumed, the
+            # payload's first chunk can be days older than its manifest.
             with suppress(NotFound):
                 yield state.payloads.chunk(batch, 1).id >> TIME_SHIFT
     for page in queue.sealed.pages:

@@ -1,9 +1,9 @@
 """Decides which messages go to which consumer.
 
-The oldest messages go first, to the next consumer in the rotation. While many are waiting, each
-delivery is a whole batch, which costs least. When there is less than a batch for each consumer, a
-batch is shared out: each consumer gets a delivery of its own, which names its part of the messages.
-Every delivery carries the whole batch, so the parts are no smaller than necessary::
+The oldest messages go first, to the next consumer in round-robin order. While many are waiting,
+each delivery is a whole batch, which costs least. When there is less than a batch for each
+consumer, a batch is shared out: each consumer gets a delivery of its own, which names its part of
+the messages. Every delivery carries the whole batch, so the parts are no smaller than necessary::
 
     high credit   one part for each consumer: as many deliveries as consumers
     low credit    if the batch is small, parts as large as the credit; otherwise parts that shrink
@@ -48,7 +48,9 @@ one by one. With these groups, a batch of 1024 that contains one poison message 
 
 _EXPIRED_PER_DELIVERY: Final = 16
 _EXPIRED_PER_FETCH: Final = 4096
-"""How many expired entries one call skips, so that a million of them don't block the loop."""
+"""The most expired entries that one delivery or fetch skips, so that a million of them don't block
+the event loop.
+"""
 
 
 class Assignment:
@@ -81,8 +83,9 @@ class Assignment:
         consumer = None if entry is None else self._next_consumer(entry)
         only_foreign = entry is not None and consumer is None and not entry.batch.foreign
         if only_foreign:
-            # The oldest message is a sealed batch, and no consumer can take it now. A consumer of
-            # foreign messages may still be free, so try the oldest foreign message.
+            # The oldest message is a sealed batch, and no consumer can take it now. A consumer that
+            # takes only foreign messages (an extension's kind) may still be free, so try the oldest
+            # foreign message.
             entry = (
                 self._oldest(queue, now, _EXPIRED_PER_DELIVERY, only_foreign=True)
                 if queue.consumers.waits
@@ -102,11 +105,11 @@ class Assignment:
         return held
 
     def _next_consumer(self, entry: QueueEntry, *, only_foreign: bool = False) -> Consumer | None:
-        """Return the next consumer that may receive this entry, given what it has unacked.
+        """Return the next consumer whose unacked deliveries allow it to receive this entry.
 
         `only_foreign` says that older sealed messages are waiting. Then only consumers that can't
         take sealed messages are eligible, because for any other consumer the entry would overtake
-        them.
+        those older messages.
         """
         candidates, deliveries = bool(_next_candidates(entry)), self._state.deliveries
 
@@ -122,7 +125,7 @@ class Assignment:
     ) -> list[Unacked]:
         """Deliver the oldest batches to `owner`, until it has `messages` or the queue has no more.
 
-        If `kind` is given, only foreign messages are delivered, by that kind's rules.
+        If `kind` is given, only messages of that extension's kind are delivered, by its rules.
         """
         queue, deliveries = self._state.queue(name), self._state.deliveries
         admit(queue, exclusive=False)

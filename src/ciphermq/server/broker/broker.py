@@ -61,14 +61,14 @@ _SWEEP: Final = 256
 event loop.
 """
 _SWEEP_CHUNKS: Final = 2048
-"""Maximum chunks of payloads that one sweep removes, which takes 5 ms."""
+"""Maximum chunks of large payloads that one call of `sweep` removes, which takes 5 ms."""
 
 
 class Accepted(NamedTuple):
-    """The result of a publish; it may be confirmed once `lsn` is durable."""
+    """The result of a publish, which may be confirmed once the journal record `lsn` is durable."""
 
     lsn: int
-    """The record that must be durable before the publish is confirmed."""
+    """The number of the journal record that must be durable before the publish is confirmed."""
     seq: int
     """The batch's sequence number. For a duplicate it is the original's, or 0 if the original is
     durable already.
@@ -81,8 +81,8 @@ class Accepted(NamedTuple):
 class Broker:
     """Decides what happens to each message.
 
-    A refusal raises `ciphermq.errors.Refused` and changes nothing. `now` is a steady time in
-    milliseconds that never decreases, and `set_times` gives its offset from the time of day.
+    A refusal raises `ciphermq.errors.Refused` and changes nothing. `now` is a monotonic time in
+    milliseconds, and `set_times` gives its offset from the time of day.
     """
 
     def __init__(self, port: JournalPort, bounds: BrokerLimits | None = None) -> None:
@@ -95,7 +95,7 @@ class Broker:
         self._superseded = SupersededConsumers(self.state, self.dead_letters)
         self._not_durable: deque[StoredBatch] = deque()
         self._publishing: dict[tuple[str, int], int] = {}
-        """The seqs of batches that are not durable yet, by client and batch id."""
+        """The sequence numbers of batches that are not durable yet, by client and batch id."""
         self.confirmed = self.confirmed_messages = 0
         """How many batches, and messages in them, were published and are durable."""
 
@@ -182,7 +182,7 @@ class Broker:
         return Accepted(seq, seq, 0, duplicate=True)
 
     def _stored_chunk(self, client: str, header: Header, batch_id: int, size: int) -> int:
-        """Return the seq of this chunk or manifest if it is stored already, otherwise 0."""
+        """Return the sequence number of a large payload's chunk or manifest, or 0 if it is new."""
         key = "" if header.exchange else header.routing_key
         before = self.state.payloads.stored_before(client, batch_id, key, size)
         return before.seq if isinstance(before, StoredBatch) else before or 0
@@ -190,8 +190,8 @@ class Broker:
     def targets(self, header: Header) -> tuple[Queue, ...]:
         """Return the queues that a batch goes to.
 
-        Raises `Unroutable` if there is none, `NotFound` for an unknown exchange, `ResourceLimit`
-        for too many.
+        Raises `Unroutable` if there is no such queue, `NotFound` for an unknown exchange, and
+        `ResourceLimit` for too many queues.
         """
         state = self.state
         exchange, key = header.exchange, header.routing_key
@@ -292,11 +292,12 @@ class Broker:
         """Add a consumer; return it and the consumers that it supersedes.
 
         The new consumer supersedes this queue's consumers with the same client and name. Their
-        unacked messages become ready before it gets any. A consumer without a name supersedes none.
+        unacked messages become ready before the new consumer gets any message. A consumer without a
+        name supersedes none.
 
         `instance` is an id that is the same on all connections of one receiver, see
         `Retries.reconnected`. For `exclusive`, see `ciphermq.server.broker.exclusive`. If `kind` is
-        given, the consumer takes only foreign messages, by that kind's rules.
+        given, the consumer takes only messages of that extension's kind, by its rules.
         """
         queue = self.state.queue(name)
         superseded = [
@@ -328,7 +329,7 @@ class Broker:
             self._resume(consumer)
 
     def resume(self, owner: object) -> None:
-        """Resume deliveries to the owner's consumers, because its connection may be writable."""
+        """Resume deliveries to the consumers of the connection `owner`, which may be writable."""
         for consumer in self.state.deliveries.consumers_of(owner):
             self._resume(consumer)
 
@@ -381,7 +382,7 @@ class Broker:
             self._retries.returned(held, now, delivered=False)
 
     def requeue(self, client: str, batch_id: bytes, now: int) -> None:
-        """Deliver the client's unacked foreign message again.
+        """Deliver a client's unacked message again. It must be foreign (an extension's kind).
 
         Raises `NotFound` if no queue holds the message, `AccessRefused` if it belongs to another
         client.
@@ -393,7 +394,7 @@ class Broker:
                 self._retries.returned(held, now)
 
     def chunk(self, owner: object, tag: int, number: int, now: int) -> StoredBatch:
-        """Return a chunk of the payload whose manifest is the unacked delivery `tag`.
+        """Return a chunk of the large payload whose manifest is the unacked delivery `tag`.
 
         Restarts the ack timeout of that delivery. Raises `PreconditionFailed` if the delivery is
         settled or has timed out, `NotFound` if there is no such chunk.
@@ -401,7 +402,10 @@ class Broker:
         return self.state.payloads.chunk(self.reading(owner, tag, now).batch, number)
 
     def reading(self, owner: object, tag: int, now: int) -> QueueEntry:
-        """Return the entry of an unacked manifest, and restart its ack timeout; see `chunk`."""
+        """Return the entry of a large payload's unacked manifest, and restart its ack timeout.
+
+        Raises `PreconditionFailed` as `chunk` does.
+        """
         held = self.state.deliveries.find(owner, tag)
         if held is None:
             raise PreconditionFailed(f"delivery {tag} has timed out, or is settled")
@@ -493,7 +497,7 @@ class Broker:
             self.dead_letters.set_aside(held.entry, bits, detail, now)
 
     def batch_damaged(self, batch: StoredBatch, detail: str, now: int) -> None:
-        """Set aside all messages of a damaged batch that are ready."""
+        """Dead-letter a damaged batch's ready messages. Hold back any that are dead letters."""
         for entry in batch.all_entries():
             if bits := entry.ready:
                 self.dead_letters.set_aside(entry, bits, detail, now)
@@ -501,7 +505,7 @@ class Broker:
     # --- time ---------------------------------------------------------------------------------
 
     def set_times(self, times: Times, now: int) -> None:
-        """Apply new clock offsets, after the time of day has jumped or was confirmed."""
+        """Apply new clock offsets, after the system clock has jumped or a client confirmed it."""
         state = self.state
         before, state.times = state.times, times
         state.dedup.set_offset(times.day_offset)
@@ -568,11 +572,12 @@ class Broker:
 
     def _time_out(self, now: int) -> list[Consumer]:
         """Take back the overdue deliveries; return the exclusive consumers that this ends."""
-        stalled: dict[Queue, int] = {}  # the tag of each exclusive queue's oldest delivery
+        stalled: dict[Queue, int] = {}  # the tag of each exclusive queue's oldest unacked delivery
         for held in self.state.deliveries.overdue(now, _SWEEP):
             queue = held.entry.queue
-            # Keyed handlers settle messages out of order. So in an exclusive queue, any delivery
-            # after the oldest may just have waited for its key, and is not blamed for the timeout.
+            # Handlers that use ordering keys settle messages out of order. So in an exclusive
+            # queue, any delivery after the oldest may just have waited for an earlier message with
+            # its ordering key, and is not blamed for the timeout.
             waited = queue.exclusive and held.tag > stalled.setdefault(
                 queue, next(iter(queue.held))
             )
@@ -585,7 +590,7 @@ class Broker:
         return ended
 
     def _expired(self, until_ms: int) -> list[QueueEntry]:
-        """Return some of the entries that expired first, from memory or from a page."""
+        """Return some of the entries that expired first, from memory or from a page on disk."""
         state = self.state
         if state.pager is not None:
             paged_ms, next_ms = state.pager.expiries.deadline, state.expiries.deadline
@@ -621,7 +626,8 @@ class Broker:
     def peek(self, name: str, batches: int, offset: int = 0, pos: int = 0) -> list[QueueEntry]:
         """Return up to `batches` durable entries, including unacked ones.
 
-        The entries begin at `pos` if that is given, or else after the first `offset` entries.
+        The entries begin at the queue position `pos` if that is given, or else after the first
+        `offset` entries.
         """
         queue = self.state.queue(name)
         most = min(batches, limits.MAX_PEEK)
@@ -671,16 +677,16 @@ class Broker:
         history: DeliveryHistory | None,
         sealed: Sealed,
     ) -> tuple[int, QueueEntry]:
-        """Write a batch from another engine to the journal unchanged; return the record's lsn.
+        """Journal a batch from another engine unchanged; return its record's number and entry.
 
         The batch is not delivered until the record is durable and `taken_in` is called.
 
-        `fields` are the fields of a `StoredBatch`, without its seq.
+        `fields` are the fields of a `StoredBatch`, without its sequence number.
         """
         state = self.state
-        # The batch is written as a COPY record, which needs the lsn of an earlier record as the
-        # batch's seq. So we first append an empty ACK, which has no effect but to provide that
-        # number.
+        # The batch is written as a COPY record, which needs the number of an earlier record as the
+        # batch's sequence number. So we first append an empty ACK, which has no effect but to
+        # provide that number.
         seq = state.append(RecordKind.ACK, AckRecord(0, 0, b""))
         batch = state.add_batch(seq, *fields)
         entry = QueueEntry(batch, queue, seq, live, live, history)
@@ -711,7 +717,7 @@ class Broker:
     # --- compaction ---------------------------------------------------------------------------
 
     def copy(self, batch: StoredBatch, sealed: Sealed | None) -> int:
-        """Write a batch to the journal again in its present state; return the record's lsn."""
+        """Write a batch to the journal again in its present state; return the record's number."""
         lsn = self.state.port.append(RecordKind.COPY, encode(copy_of(batch)), sealed)
         for record in crash_records(batch):
             self.state.append(RecordKind.ATTEMPT, record)
@@ -722,7 +728,9 @@ class Broker:
         return lsn
 
     def copy_dedup(self, before: int, most: int) -> bool:
-        """Rewrite up to `most` dedup slices whose records may lie before the lsn `before`.
+        """Write up to `most` slices (groups of ids) of the deduplication table to the journal.
+
+        This applies to the slices whose present records may lie before the record `before`.
 
         Returns whether more such slices are left.
         """
@@ -737,7 +745,7 @@ class Broker:
     def counts(self) -> dict[str, int]:
         """Count queues, consumers, messages and so on, for the metrics.
 
-        Chunks of payloads don't count as messages, and their queues don't count as queues.
+        Chunks of large payloads don't count as messages, and their queues don't count as queues.
         """
         state = self.state
         queues = state.queues.values()
@@ -753,7 +761,8 @@ class Broker:
             "messages_unacked": sum(queue.unacked for queue in queues),
             "messages_delayed": sum(queue.delayed for queue in queues),
             "messages_onex": sum(queue.foreign_messages for queue in queues),
-            # Count the sealed messages in queues whose consumers all take only foreign messages.
+            # Count the sealed messages in queues whose consumers all take only an extension's kind
+            # of message.
             "messages_nobody_takes": sum(
                 queue.messages - queue.foreign_messages
                 for queue in queues

@@ -1,4 +1,4 @@
-"""Lists entries from the middle of a queue, without bringing its pages back into memory."""
+"""Lists entries from the middle of a queue, without moving those on disk back into memory."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from ciphermq.server.broker.queues import Queue, QueueEntry, QueuePage
 
 
 def entries_from(queue: Queue, pager: Pager | None, pos: int, most: int) -> list[QueueEntry]:
-    """Return up to `most` entries from `pos` on.
+    """Return up to `most` entries from the queue position `pos` on.
 
-    Entries that are in pages are returned as copies.
+    Entries that are in pages on disk are returned as copies.
     """
     in_memory = queue.oldest_in_memory(most, pos)
     if pager is None:
@@ -25,7 +25,10 @@ def entries_from(queue: Queue, pager: Pager | None, pos: int, most: int) -> list
 
 
 def entries_after(queue: Queue, pager: Pager | None, offset: int, most: int) -> list[QueueEntry]:
-    """Return up to `most` entries after the first `offset`. Whole pages are skipped unread."""
+    """Return up to `most` entries after the first `offset`.
+
+    Pages on disk that lie wholly before `offset` are not read.
+    """
     if offset >= queue.batches + sum(queue.siblings.values()):
         return []
     pages = _on_disk(queue)

@@ -2,12 +2,13 @@
 
 The state is collected in small steps while the broker keeps running. It must still be the state of
 a single moment, since the records after that moment are replayed on top of it. So this is
-copy-on-write: before a batch changes, the broker passes it to the `Collector`, which saves it
-unless it has done so already. Pages need no such care, because they never change on the disk.
+copy-on-write: before a batch changes, the broker passes it to the `Collector`, which saves the
+batch unless it has done so already. Pages (runs of waiting batches that are stored on disk) need no
+such care, because they never change on the disk.
 
-Most batches in memory are plain (see `pages`), and are saved in pages that only the checkpoint
-uses. Each other batch is saved as the COPY record that compaction would write, and is restored by
-replaying that record.
+Most batches in memory are whole and in only one queue (*plain*, see `pages`). They are saved in
+pages that only the checkpoint uses. Each other batch is saved as the COPY record that compaction
+would write, and is restored by replaying that record.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _STEP: Final = 512
 
 
 class SavedBatch(msgspec.Struct, frozen=True, array_like=True):
-    """A batch that a checkpoint saves individually, because it is in no page."""
+    """A batch that a checkpoint saves individually, not in a page with other batches."""
 
     copy: bytes
     """The batch's encoded `CopyRecord`."""
@@ -45,7 +46,7 @@ class SavedBatch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SavedState(msgspec.Struct, frozen=True, array_like=True):
-    """The broker's state as it was after the record `lsn`."""
+    """The broker's state as it was after the journal record number `lsn`."""
 
     lsn: int
     topology: bytes
@@ -53,9 +54,9 @@ class SavedState(msgspec.Struct, frozen=True, array_like=True):
     pages: list[tuple[int, list[PageSummary]]]
     """Each queue's id, with the summaries of its pages."""
     batches: list[bytes]
-    """The batches that are in no page, see `unpack_batches`."""
+    """The batches that are saved individually and not in pages, see `unpack_batches`."""
     ended: list[tuple[str, int]]
-    """Payloads whose queue is about to be deleted."""
+    """The large payloads whose queue of chunks is about to be deleted."""
     seen: list[SavedSlice]
     """Batches remembered for deduplication."""
 
@@ -64,7 +65,7 @@ _decode_batches: Final = msgspec.msgpack.Decoder(list[tuple[int, SavedBatch]]).d
 
 
 def unpack_batches(saved: SavedState) -> list[SavedBatch]:
-    """Return the batches that are in no page, in the order of their seqs."""
+    """Return the batches that were saved individually, sorted by sequence number."""
     found = [each for part in saved.batches for each in _decode_batches(part)]
     found.sort(key=itemgetter(0))
     return [batch for _, batch in found]
@@ -89,8 +90,9 @@ class Collector:
         self._topology = topology.snapshot()[1]
         self._pages = pager.summaries()
         self._ended = state.payloads.ended()
-        # Save each slice's lsn now. Compaction may rewrite a slice while we collect, and a crash
-        # could lose that newer record.
+        # Save the record number (lsn) of each slice of the deduplication table now. Compaction may
+        # write a slice to the journal again while we collect, and a crash could lose that newer
+        # record.
         self._slices = [(slice_, slice_.lsn) for slice_ in state.dedup.closed()]
         self._left = dict(state.batches)
         self._rows: dict[Queue, list[PageRow]] = {}
@@ -107,7 +109,7 @@ class Collector:
         if not self._settled and (
             batch.seq > self._state.durable or batch.seq in self._pager.copying
         ):
-            self.failed = True  # the batch's place in the journal is not known yet
+            self.failed = True  # the batch's location in the journal is not known yet
         self._collect(batch)
 
     def _collect(self, batch: StoredBatch) -> None:
@@ -149,7 +151,7 @@ class Collector:
             self._batches = []
 
     def _make_pages(self, queue: Queue, rows: list[PageRow]) -> Iterator[None]:
-        """Store rows in new pages that belong to the checkpoint only, not to the live queue."""
+        """Store the batches `rows` in new pages that only the checkpoint uses, not the queue."""
         left = {row[0]: row for row in rows}
         pages = self._pages.setdefault(queue, [])
         for run in list(between(sorted(left), pages, self._pager.most)):
@@ -196,7 +198,7 @@ def restore(
 ) -> None:
     """Restore a saved state and its `batches`, before the records after `saved.lsn` are replayed.
 
-    The caller must restore the dedup slices of `saved.seen` first.
+    The caller must restore the deduplication table from `saved.seen` first.
     """
     pager = state.pager
     if pager is None:

@@ -86,7 +86,7 @@ class DeadLetters:
     def dead_letter(
         self, entry: QueueEntry, bits: Bitmap, reason: str, detail: str, now: int
     ) -> None:
-        """Move messages to the dead letters with one record. None of them may be unacked."""
+        """Dead-letter messages with one journal record. None of the messages may be unacked."""
         queue = entry.queue
         targets = self._targets(entry, bits)
         info = DeadInfo(
@@ -110,7 +110,7 @@ class DeadLetters:
     def _count(self, reason: str, messages: int) -> None:
         """Count dead letters by reason.
 
-        Consumers may give any reason, so the counters are limited.
+        Consumers may give any reason, so the number of counters is limited.
         """
         known = reason in self.by_reason or len(self.by_reason) < MAX_DEAD_REASONS
         self.by_reason[reason if known else OTHER] += messages
@@ -137,8 +137,9 @@ class DeadLetters:
             except NotFound:
                 found = ()
             for target in found[: self._state.bounds.max_targets]:
-                # Skip a payload's queue, because after a restart a dead letter there would be
-                # mistaken for a chunk. Also skip queues that the guard forbids.
+                # Skip a queue that holds a large payload's chunks, because after a restart a dead
+                # letter there would be mistaken for a chunk. Also skip queues that the guard
+                # forbids.
                 if parse_queue(target.spec.name) is not None or not self.guard(spec, target.spec):
                     continue
                 try:
@@ -150,8 +151,8 @@ class DeadLetters:
             return targets
         dead = self._topology.dead_queue(queue)
         if dead.spec.owner != spec.owner:
-            # Call the guard only so that it reports the other owner. The messages have no other
-            # place to go.
+            # The dead-letter queue has a different owner. Call the guard only so that it reports
+            # this, and ignore its answer: the messages have no other place to go.
             self.guard(spec, dead.spec)
         return [dead]
 
@@ -167,7 +168,7 @@ class DeadLetters:
             self.dead_letter(entry, bits, "expired", "", now)
 
     def set_aside(self, entry: QueueEntry, bits: Bitmap, detail: str, now: int) -> None:
-        """Set aside messages whose bytes can't be read from the disk.
+        """Dead-letter messages that can't be read from the disk, or hold back such dead letters.
 
         None of them may be unacked.
         """

@@ -36,8 +36,8 @@ from ciphermq.server.broker.records import DedupRecord
 
 _SLICE_ENTRIES: Final = 1024
 _SLICES: Final = 16
-"""The minimum number of slices when the table is full. An overflow drops the oldest slice, so it
-forgets only this fraction of the batches.
+"""The minimum number of slices (groups of batch ids that expire together) in a full table. An
+overflow drops the oldest slice, so it forgets at most a sixteenth of the batches.
 """
 _SLICE_MS: Final = 2000
 _HALF: Final = 16
@@ -45,7 +45,7 @@ _HALF: Final = 16
 _WHOLE: Final = 2 * _HALF
 _ROW: Final = _WHOLE + 2
 _FORGOTTEN: Final = b"\xff\xff"
-"""The client number that marks a row as forgotten."""
+"""The value that replaces a row's client number when the row's batch is forgotten."""
 _MAX_ROWS: Final = 0xFFFF
 """How many rows an index entry can address, and so how many clients a row can name."""
 
@@ -57,15 +57,15 @@ _TAG_SHIFT: Final = 40
 """The position of the tag in the hash, above all the bits that choose a bucket."""
 _NUMBER: Final = 0xFFFFFFFF
 _SHORT: Final = 8 * _ENTRY
-"""A bucket of up to this many bytes isn't searched for stale entries."""
+"""An index bucket of up to this many bytes isn't searched for stale entries."""
 _BUCKET_ENTRIES: Final = 32
-"""The approximate number of entries in a bucket when the table is full."""
+"""The approximate number of entries in a bucket of the index when the table is full."""
 
 Ref = tuple[int, int, int, int]
 
 
 class SliceStore(Protocol):
-    """The store for complete slices, which also stores the pages."""
+    """Keeps complete slices of the deduplication table on disk, beside the queues' pages."""
 
     def write(self, data: bytes) -> Ref:
         """Store a slice. This never fails: if the disk can't take the data, it stays in memory."""
@@ -78,14 +78,14 @@ class SliceStore(Protocol):
 
 
 class Slice:
-    """Batches published within a short time."""
+    """A part of the deduplication table: the batches published within a second or two."""
 
     __slots__ = ("clients", "count", "lsn", "newest_ms", "number", "oldest_ms", "ref", "rows")
 
     def __init__(self, number: int, lsn: int, now: int) -> None:
         self.number = number
         self.lsn = lsn
-        """The lsn of the first journal record that contains any of the slice's batches."""
+        """The number of the first journal record that contains any of the slice's batches."""
         self.oldest_ms = now
         self.newest_ms = now
         self.clients: dict[str, bytes] = {}
@@ -101,7 +101,7 @@ class Slice:
 
 
 class Dedup:
-    """The batches published within the window."""
+    """The deduplication table: the batches published within the last `window_ms`."""
 
     def __init__(self, window_ms: int, most: int) -> None:
         self._window = window_ms
@@ -123,12 +123,13 @@ class Dedup:
         """How many batches were forgotten before the window ended, because the table was full."""
         self.entries = 0
         self._offset_ms = 0
-        """The time of day less the steady time, see `set_offset`."""
+        """The time of day minus the monotonic time, see `set_offset`."""
 
     def set_offset(self, offset_ms: int) -> None:
-        """Follow a jump of the time of day, so that each slice keeps its age.
+        """Shift the stored times after the system clock has jumped, so that ages stay the same.
 
-        Callers pass steady times. Slices store times of day, because they outlive the process.
+        Callers pass monotonic times. The table stores times of day, because it outlives the
+        process.
         """
         jump_ms, self._offset_ms = offset_ms - self._offset_ms, offset_ms
         for slice_ in self._slices:
@@ -147,7 +148,7 @@ class Dedup:
         return int.from_bytes(self._contents(slice_)[1][at + _HALF : at + _WHOLE], "big")
 
     def _locate(self, client: str, key: bytes) -> tuple[Slice, int] | None:
-        """Return the slice of a batch, and where its row begins."""
+        """Return the slice that remembers the batch with the id `key`, and its row's offset."""
         mixed = hash(key)
         bucket, tag = self._index[mixed & self._mask], _TAG.pack(mixed >> _TAG_SHIFT & _MAX_ROWS)
         at = bucket.find(tag)
@@ -233,8 +234,8 @@ class Dedup:
     def _remove_from_index(self, key: bytes, row: int, number: int) -> None:
         """Remove an index entry.
 
-        A sender resends a batch that a full disk has refused. If the entries stayed, each attempt
-        would lengthen the search.
+        A sender resends a batch that was refused because the disk was full. If the index entries of
+        refused batches stayed, each attempt would lengthen the search for that batch's id.
         """
         mixed = hash(key)
         spot = mixed & self._mask
@@ -278,7 +279,7 @@ class Dedup:
         slice_.ref = None
 
     def sweep(self, now: int) -> bool:
-        """Forget the oldest slice if it is older than the window; return whether it was."""
+        """Forget the oldest slice if the deduplication window has passed; return whether it has."""
         deadline = self.next_deadline()
         if deadline is None or deadline > now:
             return False
@@ -325,8 +326,9 @@ class Dedup:
         self._closed = True
 
     def recovered(self, now: int) -> None:
-        """Sort the slices by time after a replay, and forget any that are older than the window."""
-        # A slice from a clock that was ahead would delay the expiry of all later slices.
+        """Sort the slices by time after a replay, and forget any that have expired."""
+        # A slice that was dated while the clock was ahead would delay the expiry of all later
+        # slices.
         for slice_ in self._slices:
             slice_.newest_ms = min(slice_.newest_ms, now + self._offset_ms)
         self._slices = deque(sorted(self._slices, key=lambda slice_: slice_.newest_ms))
@@ -342,7 +344,7 @@ class Dedup:
         return [slice_ for slice_ in self._slices if slice_.count]
 
     def store_slice(self, slice_: Slice) -> Ref | None:
-        """Store a closed slice, unless it is stored already, and return where it is.
+        """Store a slice from `closed` on disk, unless it is there already; return its location.
 
         Returns None if the slice has expired, or if there is no store.
         """

@@ -32,8 +32,8 @@ crashes happen at once, and a long-running handler must not keep the consumer fr
 
 _TIMEOUT_QUANTUM_MS: Final = 50
 _TAGS_A_MS: Final = 20
-"""The number of low bits in a tag below the start time, which allows a million tags for each
-millisecond.
+"""Delivery tags count up from the broker's start time in ms, shifted left by this many bits. That
+allows a million tags for each millisecond.
 """
 
 
@@ -43,23 +43,23 @@ class ConnectionDeliveries:
     __slots__ = ("consumers", "held", "isolated", "late", "owner", "stalled_on")
 
     def __init__(self, owner: object) -> None:
-        # Keep a reference to the owner, so that no other object gets its id(), which is the key
-        # here.
+        # Keep a reference to the owner, so that no other object gets its id(), which is this
+        # object's key in `Deliveries`.
         self.owner = owner
         self.consumers: dict[int, Consumer] = {}
         self.held: dict[int, Unacked] = {}
         self.isolated = 0
-        """How many of the deliveries are isolated."""
+        """How many of the deliveries are isolated, because they may contain a poison message."""
         self.late: dict[int, tuple[QueueEntry, Bitmap]] = {}
         """Deliveries that timed out recently, by tag."""
         self.stalled_on: dict[int, tuple[int, Bitmap]] = {}
-        """For each consumer, the entry's position and the bit of the message at which the consumer
-        last stalled.
+        """For each consumer, the message at which it last stalled until an ack timeout: the
+        position of the message's entry, and the message's bit.
         """
 
 
 class Deliveries:
-    """All deliveries and consumers, by number and by owner."""
+    """All deliveries and consumers, by number and by the connection that owns them."""
 
     def __init__(self, wake: Callable[[Queue], None]) -> None:
         """`wake` is called with each queue that may have something to deliver again."""
@@ -80,7 +80,7 @@ class Deliveries:
         return len(self._held)
 
     def begin(self, now: int) -> None:
-        """Make this run's tags higher than the tags of all earlier runs.
+        """Make the delivery tags higher than all tags from before the broker's start.
 
         Otherwise a late ack from before a restart could settle another delivery with the same tag.
         """
@@ -118,7 +118,7 @@ class Deliveries:
         return consumer
 
     def remove_consumer(self, consumer: Consumer) -> None:
-        """Stop delivering to the consumer; its unacked messages stay with its owner."""
+        """Stop delivering to the consumer; its unacked messages stay with its connection."""
         del self.consumers[consumer.number]
         consumer.queue.consumers.remove(consumer)
         connection = self._connection(consumer.sink.owner)
@@ -259,7 +259,7 @@ class Deliveries:
         return found
 
     def note_timed_out(self, held: Unacked, bits: Bitmap) -> None:
-        """Remember the messages of a timed-out delivery; its owner may still settle them."""
+        """Remember the messages of a timed-out delivery; its consumer may still settle them."""
         connection = self._connection(held.owner)
         connection.late[held.tag] = (held.entry, bits)
         if len(connection.late) > LATE_DELIVERIES:
@@ -306,12 +306,12 @@ class Deliveries:
     # --- owners -------------------------------------------------------------------------------
 
     def consumers_of(self, owner: object) -> Iterable[Consumer]:
-        """Return the owner's consumers."""
+        """Return the consumers of the connection `owner`."""
         connection = self._connections.get(id(owner))
         return list(connection.consumers.values()) if connection else ()
 
     def held_by(self, owner: object) -> Iterable[Unacked]:
-        """Return the owner's deliveries."""
+        """Return the unacked deliveries of the connection `owner`."""
         connection = self._connections.get(id(owner))
         return list(connection.held.values()) if connection else ()
 
@@ -326,17 +326,17 @@ class Deliveries:
                 self._wake(consumer.queue)
 
     def end_isolations(self, now: int, most: int) -> None:
-        """End the isolation of candidates that have been unacked for `CANDIDATE_ISOLATION`."""
+        """Stop isolating poison-message candidates after `CANDIDATE_ISOLATION` seconds."""
         for held in self.isolations.due(now, most):
             self._isolate(held, self._connection(held.owner), -1)
 
     def is_isolating(self, owner: object) -> bool:
-        """Whether the owner has an isolated delivery of poison-message candidates."""
+        """Whether the connection has an isolated delivery of poison-message candidates."""
         connection = self._connections.get(id(owner))
         return connection is not None and connection.isolated > 0
 
     def blamed(self, owner: object) -> Iterable[Unacked]:
-        """Return the deliveries that a crashed owner's consumers may have been working on."""
+        """Return the deliveries that a lost connection's consumers may have been working on."""
         seen: Counter[int] = Counter()
         found = []
         for held in self.held_by(owner):
@@ -353,7 +353,7 @@ class Deliveries:
         return connection
 
     def forget(self, owner: object) -> None:
-        """Forget an owner that has ended and has nothing unacked any more."""
+        """Forget a connection that has ended and has nothing unacked any more."""
         self._connections.pop(id(owner), None)
 
     def _forget_if_idle(self, connection: ConnectionDeliveries) -> None:

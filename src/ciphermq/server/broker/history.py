@@ -10,8 +10,9 @@ from ciphermq.protocol.bitmap import Levels
 from ciphermq.protocol.topology import DeadInfo
 
 CRASHES_BEFORE_ISOLATION: Final = 3  # limit
-"""Consumer crashes after which a message is a poison-message candidate, and is delivered in
-isolation. The limit is above one, because restarts and bad networks look like crashes too.
+"""Consumer crashes after which a message is suspected of causing them. Such a poison-message
+candidate is delivered in isolation. The limit is above one, because restarts and bad networks look
+like crashes too.
 """
 
 

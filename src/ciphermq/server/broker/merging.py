@@ -65,7 +65,7 @@ def merge_siblings(state: BrokerState, entry: QueueEntry) -> None:
 
 
 def _is_untouched(entry: QueueEntry) -> bool:
-    """Whether an entry was moved to its queue, and its messages were not delivered from there."""
+    """Whether an entry was dead-lettered or redriven to its queue, and not delivered since."""
     history = entry.history
     if history is None or entry.held or entry.pos == entry.batch.seq:
         return False

@@ -23,7 +23,7 @@ needs it to tell the user what to install.
 
 
 class MessageIndex(Protocol):
-    """Finds the foreign messages in all queues by their ids."""
+    """Finds the messages of an extension's kind in all queues by their ids."""
 
     def add(self, batch: StoredBatch) -> None:
         """Add a message that the broker has stored."""
@@ -36,7 +36,7 @@ class MessageIndex(Protocol):
 
 
 class MessageKind(msgspec.Struct, frozen=True, kw_only=True):
-    """A foreign kind of message, and the rules for consumers that take only this kind."""
+    """A kind of message that an extension adds, and the rules for consumers that take only it."""
 
     protocol: str
     """The protocol of these consumers, as it is shown to operators."""
@@ -50,11 +50,11 @@ class MessageKind(msgspec.Struct, frozen=True, kw_only=True):
 
 
 MESSAGE_KINDS: Final = Seam[MessageKind]("message_kinds")
-"""The registered foreign kind, keyed by the UUID version of its ids."""
+"""The kind of message that an extension has registered, keyed by the UUID version of its ids."""
 
 
 def is_foreign(batch_id: bytes) -> bool:
-    """Whether `batch_id` belongs to a foreign message."""
+    """Whether `batch_id` belongs to a message of an extension's kind, not to a sealed batch."""
     return int.from_bytes(batch_id, "big") >> VERSION_SHIFT & 0xF == FOREIGN_VERSION
 
 

@@ -1,4 +1,4 @@
-"""Packs a batch's publish time, size and place in the journal into one integer.
+"""Packs a batch's publish time, size and location in the journal into one integer.
 
 One integer takes 48 bytes of memory, and three take 112. Pages store the packed integer unchanged::
 
@@ -16,7 +16,7 @@ TIME: Final = (1 << SIZE_SHIFT) - 1
 SIZE: Final = (1 << _SIZE_BITS) - 1
 PLACE_SHIFT: Final = SIZE_SHIFT + _SIZE_BITS
 PLACED: Final = 1 << PLACE_SHIFT
-"""A `StoredBatch.packed` of at least this value has its place in the journal set."""
+"""A `StoredBatch.packed` of at least this value includes the batch's location in the journal."""
 
 
 def pack(published_ms: int, size: int, place: int = 0) -> int:

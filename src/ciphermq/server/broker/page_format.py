@@ -1,4 +1,4 @@
-"""How a page of waiting batches is stored, and how a checkpoint describes it."""
+"""How a page (a run of waiting batches) is stored on disk, and how a checkpoint describes it."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ class PagingOptions(msgspec.Struct, frozen=True):
 
 
 class PageStore(Protocol):
-    """What the pager needs from its engine."""
+    """The disk storage for pages of waiting batches, which the engine provides to `Pager`."""
 
     def write(self, data: bytes) -> PageRef:
         """Store a page. This never fails: if the disk can't take the data, it stays in memory."""
@@ -86,7 +86,7 @@ class ChangeObserver(Protocol):
 
 
 class Pager:
-    """Moves waiting batches from memory to pages, and back."""
+    """Moves waiting batches from memory to pages on disk, and back."""
 
     def __init__(
         self,
@@ -100,8 +100,8 @@ class Pager:
         self.batches = 0
         """How many batches are in pages."""
         self.copying: set[int] = set()
-        """The seqs of the batches that compaction is copying. Their place in the journal is about
-        to change, so they stay in memory.
+        """The sequence numbers of the batches that compaction is copying. Their location in the
+        journal is about to change, so they stay in memory.
         """
         self.observer: ChangeObserver | None = None
         self.expiries: TimerWheel[QueuePage] = TimerWheel(
@@ -111,7 +111,7 @@ class Pager:
         self._expiries = expiries
         self._payloads = payloads
         self.front = options.resident
-        """How many entries of a queue stay in memory."""
+        """How many entries at the front of a queue stay in memory."""
         self.most = options.page
         """How many batches a page has at most."""
         self.least_filed = 4 * options.page
@@ -119,17 +119,17 @@ class Pager:
         `file`.
         """
         self.most_replayed = self.front + self.least_filed
-        """The number of entries in memory at which `file` is first called."""
+        """The number of entries in memory at which a replay first calls `file` for a queue."""
         self._queues: dict[Queue, None] = {}
         """Queues that may have pages."""
         self._read: deque[QueuePage] = deque()
         """The pages whose `rows` are cached, oldest first."""
 
     def adopt(self, queue: Queue) -> None:
-        """Allow pages in a new queue.
+        """Allow a new queue's waiting batches to move to pages on disk.
 
-        Queues of dead letters get none, since their entries are never plain. Nor do queues of
-        chunks, which are read by number.
+        Queues of dead letters get no pages, since a page can't store a dead letter's reason. Nor do
+        queues of a large payload's chunks, which are read by number.
         """
         if not queue.is_dead and parse_queue(queue.spec.name) is None:
             queue.sealed.pageable = True
@@ -139,9 +139,10 @@ class Pager:
     # --- from memory --------------------------------------------------------------------------
 
     def page_out(self, queue: Queue, durable: int) -> None:
-        """Move the oldest of a queue's `newest` entries into pages, as long as they fill pages.
+        """Move the oldest of a queue's `newest` entries into pages, while there are enough.
 
-        Only entries up to the lsn `durable` are moved, because later ones are not on the disk yet.
+        Only entries up to the journal record `durable` are moved, because later records are not on
+        the disk yet.
         """
         ready, most = queue.sealed, self.most
         if not ready.divided:
@@ -191,7 +192,7 @@ class Pager:
         )
 
     def _move(self, queue: Queue, entries: list[QueueEntry]) -> None:
-        """Move plain entries, in order, into a new page."""
+        """Move sorted entries that pass `_is_plain` from memory into a new page."""
         rows: list[PageRow] = []
         for entry in entries:
             batch = entry.batch
@@ -292,7 +293,7 @@ class Pager:
     def take(self, queue: Queue, pos: int) -> QueueEntry | None:
         """Take the entry at `pos` out of its page; None if no page of the queue contains it.
 
-        The entry's batch is added to the table of batches, but the entry is not made ready.
+        The entry's batch is added to `BrokerState.batches`, but the entry is not made ready.
         """
         page = _page_at(queue, pos)
         if page is None:
@@ -326,7 +327,7 @@ class Pager:
         return entries
 
     def sealing_span(self, page: QueuePage) -> tuple[int, int] | None:
-        """Return a page's earliest and latest sealing time, or None if the page has been freed."""
+        """Return when a page's oldest and newest batches were sealed, or None if it is empty."""
         if not page.batches:
             return None
         if page.sealing_span is None:
@@ -416,12 +417,12 @@ class Pager:
         return found, some
 
     def open(self, page: QueuePage) -> list[QueueEntry]:
-        """Bring a page's batches into memory, in their place in the queue."""
+        """Bring a page's batches into memory until `close`, without changing the queue's order."""
         page.entries = self.read(page)
         return page.entries
 
     def close(self, page: QueuePage) -> None:
-        """Store an opened page again, unless its batches were needed or removed meanwhile."""
+        """Store a page again after `open`, unless its batches were needed or removed meanwhile."""
         entries, queue = page.entries, page.queue
         if entries is None:
             return
@@ -436,7 +437,7 @@ class Pager:
     # --- checkpoints --------------------------------------------------------------------------
 
     def gather(self, most: int) -> None:
-        """Rewrite up to `most` sparse pages, so that the files they are in can be deleted."""
+        """Move up to `most` pages out of mostly unused files, so that those can be deleted."""
         store = self.store
         sparse = [
             page
@@ -450,7 +451,7 @@ class Pager:
             store.free(before)
 
     def summaries(self) -> dict[Queue, list[PageSummary]]:
-        """Return the summaries of all stored pages for a checkpoint. Opened pages are left out."""
+        """Return the summaries of all pages for a checkpoint, except those opened by `open`."""
         return {
             queue: [summary_of(page) for page in queue.sealed.pages if page.entries is None]
             for queue in self._queues
@@ -480,7 +481,7 @@ def _page_at(queue: Queue, pos: int) -> QueuePage | None:
 
 
 def _put_back(entries: list[QueueEntry]) -> None:
-    """Return entries to the ready queue that lie within a page's range but stay in memory."""
+    """Put entries back in the ready queue: they lie within a page's range, but stay in memory."""
     for entry in entries:
         if entry.ready:
             entry.queue.sealed.put_back(entry)
@@ -549,12 +550,12 @@ def _earlier(one_ms: int, other_ms: int) -> int:
 
 
 def _expiry(ttl_ms: int, packed: int, own_ms: int) -> int:
-    """Return when a plain entry expires, as `QueueEntry.expires_ms` does, or 0 for never."""
+    """Return when an entry in a page expires, as `QueueEntry.expires_ms` does, or 0 for never."""
     return _earlier((packed & TIME) + ttl_ms if ttl_ms else 0, own_ms)
 
 
 def row_of(batch: StoredBatch) -> PageRow:
-    """Return a batch's row."""
+    """Return the row that describes a batch in a page."""
     return (
         batch.seq,
         batch.id,

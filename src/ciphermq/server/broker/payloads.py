@@ -37,7 +37,7 @@ def most_sealed(most_bytes: int) -> int:
 
 
 def not_the_next(queue: str, have: int, *, complete: bool) -> BadRequest:
-    """Return the refusal of a chunk that is out of order."""
+    """Return the error for a large payload's chunk that arrives out of order."""
     return BadRequest(
         f"queue {queue!r} has {have} chunks of a payload"
         + (", which is complete" if complete else "")
@@ -46,7 +46,7 @@ def not_the_next(queue: str, have: int, *, complete: bool) -> BadRequest:
 
 
 def too_large(most_bytes: int) -> ResourceLimit:
-    """Return the refusal of a chunk that makes a payload too large."""
+    """Return the error for a chunk that makes a payload too large."""
     return ResourceLimit(
         f"the payload is larger than {most_bytes} bytes, the most that this broker takes "
         "(limits.max_payload_mb)"
@@ -74,7 +74,7 @@ class UnfinishedPayload(NamedTuple):
 
 
 class _Payload:
-    """A large payload: its queue, its chunks and its manifests."""
+    """A large payload: the queue of its chunks, and its manifests (messages that stand for it)."""
 
     __slots__ = (
         "chunks",
@@ -95,10 +95,10 @@ class _Payload:
         """The chunks in order, beginning with chunk 1."""
         self.size = 0
         self.manifest_seq = 0
-        """The seq of the payload's manifest, or 0 if there is none yet."""
+        """The sequence number of the payload's manifest, or 0 if there is none yet."""
         self.messages: set[int] = set()
-        """The seqs of the payload's manifests that are still in a queue. There can be several,
-        because a move from another engine stores a separate manifest for each queue.
+        """The sequence numbers of the payload's manifests that are still in a queue. There can be
+        several, because a move from another engine stores a separate manifest for each queue.
         """
         self.touched_ms = 0
         """When the last chunk arrived, or 0 if the idle timeout has not started yet."""
@@ -109,7 +109,10 @@ class _Payload:
 
 
 class Payloads:
-    """All payloads of which the broker has chunks."""
+    """All large payloads of which the broker has chunks.
+
+    A payload's *manifest* is the small message that its sender publishes after the last chunk.
+    """
 
     def __init__(self, most_bytes: int, idle_ms: int) -> None:
         """Create the table for payloads of up to `most_bytes`.
@@ -124,18 +127,18 @@ class Payloads:
         self._new: list[_Payload] = []
         """New payloads, whose idle timeout starts at the next call of `due`."""
         self._open: dict[tuple[str, int], _Payload] = {}
-        """Payloads without a manifest, the longest idle first."""
+        """Payloads whose sender has not published the manifest yet, the longest idle first."""
         self._ended: dict[tuple[str, int], _Payload] = {}
         """Payloads whose manifest is in no queue any more."""
         self._held: Counter[tuple[str, int]] = Counter()
-        """Payloads that are retained although they may have ended, see `hold`."""
+        """Payloads that are retained even if their manifest is in no queue here, see `hold`."""
         self._leaving: list[list[StoredBatch]] = []
         """The chunks of deleted queues, which still have to be removed."""
         self.left: Sequence[object] = self._leaving
         """A read-only view of the chunks that still have to be removed, see `leaving`."""
         self.abandoned = 0
-        """How many payloads were deleted since the start because their senders didn't finish
-        them.
+        """How many payloads were deleted since the broker's start because their senders didn't
+        finish them.
         """
 
     def __len__(self) -> int:
@@ -164,7 +167,7 @@ class Payloads:
     # --- queues -------------------------------------------------------------------------------
 
     def add_queue(self, queue: Queue) -> None:
-        """Start to track a new queue if its name is that of a payload's queue."""
+        """Start to track a new queue if its name shows that it is for a payload's chunks."""
         if (name := naming.parse_queue(queue.spec.name)) is not None:
             self._found[name] = payload = _Payload(*name, queue)
             self._new.append(payload)
@@ -199,8 +202,8 @@ class Payloads:
     ) -> StoredBatch | int | None:
         """Check whether this batch is a chunk or manifest that the broker already has.
 
-        Returns the stored chunk, or the seq of the stored manifest. Returns None if the batch is
-        new, or is not part of a payload.
+        Returns the stored chunk, or the sequence number of the stored manifest. Returns None if the
+        batch is new, or is not part of a payload.
 
         A sender that was killed may seal and send a chunk again although it had arrived. Raises
         `BadRequest` for a chunk that is out of order, and `ResourceLimit` when the payload becomes
@@ -223,7 +226,7 @@ class Payloads:
         return None
 
     def stored(self, batch: StoredBatch, queues: Sequence[Queue], now: int) -> None:
-        """Note a new batch, if it is a chunk or a manifest."""
+        """Note a new batch, if it is a large payload's chunk or manifest."""
         payload = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
         if payload is not None:
             payload.manifest_seq = batch.seq
@@ -241,7 +244,7 @@ class Payloads:
             self._open[payload.name] = payload
 
     def undone(self, batch: StoredBatch) -> None:
-        """Note that a batch was undone because the disk was full."""
+        """Note that a batch's publish was undone because the disk was full."""
         payload = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
         if payload is not None:
             payload.manifest_seq = 0
@@ -284,7 +287,7 @@ class Payloads:
         return 0 if payload is None else payload.size
 
     def is_manifest(self, client: str, batch_id: int) -> bool:
-        """Whether the batch with this id is a manifest."""
+        """Whether the batch with this id is a manifest, the message that stands for a payload."""
         return (client, naming.payload_of_manifest(batch_id)) in self._found
 
     def totals(self) -> tuple[int, int]:
@@ -310,7 +313,7 @@ class Payloads:
         return list(self._ended)
 
     def end(self, names: Iterable[tuple[str, int]]) -> None:
-        """Mark the payloads that `ended` returned for a checkpoint as ended again."""
+        """Restore the list that `ended` returned when a checkpoint was made."""
         self._ended.update((name, self._found[name]) for name in names if name in self._found)
 
     def recovered(self, batches: Iterable[StoredBatch]) -> None:
@@ -351,8 +354,8 @@ class Payloads:
     def due(self, now: int, most: int, times: Times) -> tuple[list[Queue], list[UnfinishedPayload]]:
         """Return the queues to delete now, and the unfinished payloads among them.
 
-        The result has up to `most` payloads that have ended, and up to `most` that were idle for
-        too long.
+        The result has up to `most` payloads whose manifest is in no queue any more, and up to
+        `most` that were idle for too long.
         """
         now = times.of_retention(now)
         for payload in self._new:

@@ -3,8 +3,9 @@
 These types share a module because each refers to the others: a queue to its entries, pages and
 consumers, an entry to its batch and its queue, a delivery to its entry and its consumer.
 
-Sealed batches and foreign messages (see `message_kinds`) have a `ReadyQueue` each, since some
-consumers take only foreign ones. All other consumers get whichever of the two heads is older.
+Sealed batches and *foreign* messages (an extension's kind, see `message_kinds`) have a `ReadyQueue`
+each, since some consumers take only foreign ones. All other consumers get the oldest entry of
+either kind.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from ciphermq.server.broker.ready import ReadyQueue
 from ciphermq.server.broker.rotation import ConsumerRotation
 
 UNTIL_DUE: Final = -1
-"""A special key in `Queue.parked`: the messages are parked until the entry's `due_ms`, which is a
-time of day and not a steady time.
+"""A special key in `Queue.parked`: the messages are held back until the entry's `due_ms`, which is
+a time of day and not a monotonic time.
 """
 
 
@@ -45,9 +46,9 @@ class Queue:
         again.
         """
         self.messages = 0
-        """All live messages: ready, parked, unacked or not yet durable."""
+        """The number of messages in the queue: ready, held back, unacked or not yet durable."""
         self.foreign_messages = 0
-        """How many of `messages` are foreign."""
+        """How many of `messages` are of an extension's kind, and not in sealed batches."""
         self.unacked = 0
         """Messages that were delivered and not settled."""
         self.batches = 0
@@ -55,20 +56,22 @@ class Queue:
         here.
         """
         self.bytes = 0
-        """The size of the queue's sealed batches, including the payloads of manifests."""
+        """The size of the queue's sealed batches, including the large payloads they stand for."""
         self.siblings: dict[int, int] = {}
-        """For each batch (by seq) that has several entries in this queue, the number of entries
-        beyond the first. This happens when its messages arrive one by one.
+        """For each batch (by sequence number) that has several entries in this queue, the number of
+        entries beyond the first. A batch gets several entries when its messages are dead-lettered
+        or redriven into this queue one by one.
         """
         self._dead_entries: dict[int, list[QueueEntry]] = {}
-        """The entries that are dead letters, by their batch's id without its index bits. A search
-        for an Outbox's id reads every dead letter, so each look-up must be quick.
+        """The entries that are dead letters, by batch id. The id's low bits, which number the
+        messages in a batch, are left out. A client that searches for a message by the id that its
+        Outbox gave it reads every dead letter, so each look-up must be quick.
         """
         self._payload_bytes: dict[int, int] = {}
-        """The sizes of the manifests' payloads, by the entry's `pos`."""
+        """The size of each large payload, by the `pos` of the entry that stands for it."""
         self.received = self.delivered = self.acked = 0
-        """Messages received, delivered and acknowledged since the start. These counters must never
-        decrease, so a message counts as received only once it is durable.
+        """Messages received, delivered and acknowledged since the broker's start. These counters
+        must never decrease, so a message counts as received only once it is durable.
         """
         self.switches = 0
         """See `QueueInfo.switches`."""
@@ -82,17 +85,17 @@ class Queue:
         self.held: dict[int, Unacked] = {}
         """The unacked deliveries, by tag."""
         self.parked: dict[QueueEntry, dict[int, Bitmap]] = {}
-        """Messages that are held back, by entry and by the steady time in ms when they become
+        """Messages that are held back, by entry and by the monotonic time in ms when they become
         ready. The time can also be `UNTIL_DUE`, or 0 for damaged messages, which never become
         ready.
         """
         self.parked_messages = 0
         self.retried: dict[QueueEntry, None] = {}
-        """The parked entries that wait for a redelivery, as opposed to a delayed first delivery."""
+        """The entries that are held back for a redelivery, not for a delayed first delivery."""
         self.delayed = 0
-        """How many of the parked messages were sent with a delay and are not due yet."""
+        """How many of the held-back messages were sent with a delay and are not due yet."""
         self.sealed: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
-        """The sealed batches that are ready. Foreign messages never go into pages."""
+        """The sealed batches that are ready. Only these can move to pages on disk."""
         self._foreign: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
 
     @property
@@ -199,7 +202,7 @@ class Queue:
         self.bytes += sign * page.size
 
     def count_payload(self, entry: QueueEntry, size: int) -> None:
-        """Add a manifest's payload to the queue's size, until the manifest's entry is empty."""
+        """Count a large payload in the queue's size, until its manifest's `entry` is empty."""
         self._payload_bytes[entry.pos] = size
         self.bytes += size
 
@@ -256,7 +259,7 @@ class Queue:
     def park(self, entry: QueueEntry, bits: Bitmap, until_ms: int = 0) -> bool:
         """Hold back these messages, which are not unacked, until `unpark`.
 
-        Returns whether these are the entry's first messages parked until `until_ms`, so that the
+        Returns whether these are the entry's first messages held back until `until_ms`, so that the
         caller needs a new timer.
         """
         parked = self.parked.setdefault(entry, {})
@@ -270,9 +273,9 @@ class Queue:
         return first
 
     def unpark(self, entry: QueueEntry, bits: Bitmap) -> list[int]:
-        """Stop holding back the messages in `bits` that are parked.
+        """Stop holding back any of the messages in `bits` that `park` has held back.
 
-        Returns the parking times that no message of the entry waits for any more.
+        Returns the `until_ms` values that no message of the entry waits for any more.
         """
         parked = self.parked.get(entry, {})
         over = []
@@ -302,9 +305,10 @@ class Queue:
     # --- in order -----------------------------------------------------------------------------
 
     def head(self, durable: int, *, only_foreign: bool = False) -> QueueEntry | None:
-        """Return the oldest durable entry with ready messages, without removing it.
+        """Return the oldest entry with ready messages, without removing it.
 
-        With `only_foreign`, sealed batches are ignored.
+        Entries from after `durable`, the number of the last journal record on disk, are ignored.
+        With `only_foreign`, only messages of an extension's kind count, and not sealed batches.
         """
         first = self._foreign.head()
         if not only_foreign:
@@ -314,7 +318,7 @@ class Queue:
         return first if first is not None and first.pos <= durable else None
 
     def take(self, entry: QueueEntry, bits: Bitmap) -> None:
-        """Mark ready messages of the entry that `head` returned as held.
+        """Take ready messages from the entry that `head` returned, by adding them to its `held`.
 
         The entry leaves the ready queue when it has no ready message left.
         """
@@ -332,7 +336,7 @@ class Queue:
                 yield entry
 
     def oldest(self, most: int) -> list[QueueEntry]:
-        """Return the first `most` entries in queue order, whether ready, parked or unacked."""
+        """Return the first `most` entries in queue order, whether ready, held back or unacked."""
         found = self.oldest_in_memory(most)
         while self.sealed.reaches_pages(found, most):
             found = self.oldest_in_memory(most)
@@ -380,7 +384,7 @@ class QueuePage:
     """Waiting batches of a queue that are on the disk, see `ciphermq.server.broker.pages`.
 
     All of the batches are *plain*: sealed, whole, never delivered, and in no other queue. So each
-    entry's `pos` equals its batch's seq.
+    entry's `pos` equals its batch's sequence number.
     """
 
     __slots__ = (
@@ -409,7 +413,7 @@ class QueuePage:
         self.batches = self.messages = self.size = 0
         """What is left in the page; `size` counts the bytes of the sealed batches."""
         self.gone = 0
-        """A bitmap of the rows that were taken out one by one."""
+        """A bitmap of the page's rows whose batches were taken back into memory one by one."""
         self.sealing_span: tuple[int, int] | None = None
         """The cached result of `Pager.sealing_span`."""
         self.since_ms = 0
@@ -446,9 +450,9 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
     deadline_ms: int
     """When the delivery times out, or 0 if it never does."""
     filed_ms: int
-    """When the timer that checks the deadline is due; never later than the deadline."""
+    """When the timer that checks `deadline_ms` is due; never later than the deadline."""
     candidates: bool = False
-    """Whether the delivery's messages are poison-message candidates."""
+    """Whether the delivery's messages are suspected of crashing consumers (poison messages)."""
     isolated: bool = False
     """Whether the delivery is isolated, so that its consumer gets no other delivery for now."""
 
@@ -484,15 +488,15 @@ FULL: Final = tuple(bitmap.full(count) for count in range(limits.MAX_BATCH_MESSA
 VERSION_SHIFT: Final = 76
 """The position of the version in a UUID (RFC 9562 section 4.2)."""
 FOREIGN_VERSION: Final = 8
-"""The UUID version of a foreign message's id; a sealed batch's id has version 7."""
+"""The UUID version in the ids of an extension's messages; a sealed batch's id has version 7."""
 
 
 class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
     """What the broker remembers of a batch while any queue holds any of its messages."""
 
     seq: int
-    """The batch's sequence number: the lsn of the record that published it. A batch that has moved
-    here from another engine has the lsn of an empty ACK record instead.
+    """The batch's sequence number: the number of the journal record that published it. A batch that
+    has moved here from another engine has the lsn of an empty ACK record instead.
     """
     id: int
     """The batch id as a number, which takes fewer bytes."""
@@ -501,7 +505,7 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
     count: int
     expires_ms: int
     packed: int
-    """The batch's place in the journal, size and publish time, packed by `pack`."""
+    """The batch's journal location, size and publish time, packed by `pack`."""
     entries: QueueEntry | list[QueueEntry] | None = None
 
     @property
@@ -565,11 +569,13 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
     batch: StoredBatch
     queue: Queue
     pos: int
-    """The entry's place in the queue's order: the lsn of the record that put it there."""
+    """The entry's place in the queue's order: the number of the record that put it there."""
     live: Bitmap
     """The messages that are still in the queue."""
     held: Bitmap = 0
-    """The live messages that can't be delivered now: they are unacked or parked."""
+    """The messages in `live` that can't be delivered now: they are unacked, or are held back, for
+    example by a delay or a back-off.
+    """
     history: DeliveryHistory | None = None
 
     @property
@@ -728,15 +734,15 @@ class Consumer:
         """Identifies a receiver: the same on all of its connections. Empty if unknown."""
         self.sink = sink
         self.foreign = foreign
-        """Whether the consumer takes only foreign messages."""
+        """Whether the consumer takes only an extension's kind of message, and no sealed batches."""
         self.untimed = False
         """Whether the consumer's deliveries have no ack timeout."""
         self.free_redeliveries = False
         """Whether redeliveries cost the consumer no credit."""
         self.ack_timeout_ms = queue.spec.ack_timeout_ms
         """The longest ack timeout that the queue has had since the consumer began, or 0 for none.
-        The client only knows the timeout from its start, so it would extend its deliveries too
-        rarely for a shorter one.
+        The client learns the timeout only when the consumer begins. If a shorter timeout applied
+        later, the client would ask for more time too rarely.
         """
         self.credit = 0
         self.most_credit = 0
@@ -748,7 +754,7 @@ class Consumer:
         it is the only one.
         """
         self.waiting = False
-        """Whether the consumer is in its queue's rotation."""
+        """Whether the consumer waits for a delivery in its queue's round-robin."""
         self.held: dict[int, Unacked] = {}
         """The consumer's unacked deliveries, by tag, oldest first."""
         self.heard_ms = 0
@@ -760,8 +766,8 @@ class Consumer:
         is reset to 0 when the consumer settles something.
         """
         self.isolated = 0
-        """How many isolated deliveries the consumer has unacked. While there are any, it gets no
-        others.
+        """How many isolated deliveries the consumer has unacked. A delivery is isolated if it may
+        contain a poison message, and the consumer then gets no other delivery.
         """
 
     @property

@@ -1,8 +1,8 @@
 """The order of a queue's ready entries.
 
 New entries are appended to a deque, which is thus in the order of `pos`. Entries that are put back
-go into a heap beside it, also ordered by `pos`, and the head with the lower `pos` is delivered
-next. So a returned batch keeps its old place, and no entry has to move.
+go into a heap beside it, also ordered by `pos`, and of their two first entries the one with the
+lower `pos` is delivered next. So a returned batch keeps its old place, and no entry has to move.
 
 An entry that stops being ready without a delivery (because it expires or is undone) is *stale*: it
 stays where it is, and is skipped later. When half of the entries are stale, all stale ones are
@@ -30,7 +30,7 @@ from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar
 from ciphermq.protocol.bitmap import Bitmap
 
 _SWEEP_FROM: Final = 64
-"""How many stale entries there must be before they are removed."""
+"""How many entries must be stale (no longer ready) before the stale entries are removed."""
 
 
 class OrderedEntry(Protocol):
@@ -58,7 +58,7 @@ P = TypeVar("P", bound=OrderedPage)
 
 
 class ReadyQueue(Generic[E, P]):
-    """A queue's ready entries, either the sealed ones or the foreign ones."""
+    """A queue's ready entries, either its sealed batches or its messages of an extension's kind."""
 
     def __init__(self) -> None:
         self._fresh: deque[E] = deque()
@@ -70,13 +70,13 @@ class ReadyQueue(Generic[E, P]):
         self.newest = self._fresh
         """Where new entries are appended: behind all pages, if there are any."""
         self.most = sys.maxsize
-        """The number of `newest` entries at which paging begins."""
+        """The number of `newest` entries at which they begin to move to pages on disk."""
         self.pageable = False
         """Whether entries may go into pages."""
         self.read: Callable[[P], list[E]] = _no_pages
         """The function that reads a page's entries into memory and frees the stored page."""
         self._edge = 0
-        """While the queue is divided, all `newest` entries have at least this `pos`."""
+        """While `divided` is true, all `newest` entries have at least this `pos`."""
         self._behind: int | None = None
         """The `pos` at which the pages or the separate `newest` entries begin, or None if the queue
         has neither.
@@ -150,7 +150,7 @@ class ReadyQueue(Generic[E, P]):
         return first.waiting_ms if first is not None else 0
 
     def take(self, entry: E) -> None:
-        """Remove the `head`."""
+        """Remove `entry`, which `head` has just returned."""
         if self._fresh and self._fresh[0] is entry:
             self._fresh.popleft()
         else:
@@ -186,7 +186,7 @@ class ReadyQueue(Generic[E, P]):
 
     @property
     def divided(self) -> bool:
-        """Whether the `newest` entries are in a separate deque from the entries at the head."""
+        """Whether the `newest` entries are in a separate deque from the oldest entries."""
         return self.newest is not self._fresh
 
     def divide(self) -> None:
@@ -230,7 +230,7 @@ class ReadyQueue(Generic[E, P]):
             self._behind = self._edge if self.divided else None
 
     def _advance(self) -> bool:
-        """Bring the next page, or else `newest`, to the head; return False if there is neither."""
+        """Bring the next page, or else `newest`, to the front; return False if there is neither."""
         if self.pages:
             page = self.pages[0]
             entries = self.read(page) if page.entries is None else page.entries

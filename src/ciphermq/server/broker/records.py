@@ -1,9 +1,10 @@
 """The broker's journal records: what each kind means and how it is laid out.
 
-Every record is a msgpack array. A queue's id is the lsn of the record that declared it, a batch's
-*seq* is the lsn of the record that published it, and an entry's *pos* is the lsn of the record that
-placed it in its queue. So ids need no counter and are never used twice. ``(queue, pos)`` identifies
-an entry. Bitmaps are as in `ciphermq.protocol.bitmap`, relative to the batch's number of messages.
+Every record is a msgpack array. A queue's id is the lsn (log sequence number) of the record that
+declared it, a batch's *seq* is the lsn of the record that published it, and an entry's *pos* is the
+lsn of the record that placed it in its queue. So ids need no counter and are never used twice.
+``(queue, pos)`` identifies an entry. Bitmaps are as in `ciphermq.protocol.bitmap`, relative to the
+batch's number of messages.
 
 A record that names a queue or an entry which no longer exists is ignored. So records of deleted
 queues, and those that refer to dropped segments, do no harm.
@@ -33,7 +34,7 @@ class RecordKind(IntEnum):
 
     SNAPSHOT = 1
     DECLARE_QUEUE = 2
-    """Body: `QueueSpec`. Its lsn is the queue's id."""
+    """Body: `QueueSpec`. The record's number becomes the queue's id."""
     DECLARE_EXCHANGE = 3
     """Body: `ExchangeSpec`."""
     DELETE_QUEUE = 4
@@ -57,7 +58,7 @@ class RecordKind(IntEnum):
 
 
 class TopologyRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The whole topology. Every segment begins with it, since earlier segments may be deleted."""
+    """The whole topology. Each journal segment begins with it, as earlier ones may be deleted."""
 
     fingerprint_key: bytes
     """The engine's key for the fingerprints of sealed bytes, which deduplication compares."""

@@ -44,7 +44,9 @@ broker would write.
 """
 
 Step = Callable[[int, bytes, int, int], None]
-"""A function that replays one record. It takes ``(lsn, meta, payload size, payload place)``."""
+"""A function that replays one record. It takes the record's number, its metadata, and its payload's
+size and location.
+"""
 
 
 class Recovery:
@@ -60,10 +62,12 @@ class Recovery:
         self._entries: dict[int, dict[int, QueueEntry]] = {}
         """The entries in memory, by queue id and `pos`. Used only during a replay."""
         self._crowded: list[Queue] = []
-        """Queues with entries that should go into pages after this record."""
+        """Queues with entries that should move to pages on disk after the current record."""
         self._most_replayed = sys.maxsize
         self._most: dict[int, int] = {}
-        """Paging thresholds by queue id, where they have grown above `_most_replayed`."""
+        """By queue id, the number of entries in memory at which some next move to pages on disk.
+        Queues that are not listed use `_most_replayed`.
+        """
         self._consumed: set[int] = set()
         """The ids of the queues that have been consumed from. Used only during a replay."""
         self._last = 0
@@ -89,7 +93,7 @@ class Recovery:
         }
 
     def begin(self, now: int) -> None:
-        """Start a replay. Batches from before the dedup window won't be deduplicated."""
+        """Start a replay. Batches older than the deduplication window won't be deduplicated."""
         self._forget_before = now - self._state.bounds.dedup_window_ms
         if self._state.pager is not None:
             self._most_replayed = self._state.pager.most_replayed
@@ -114,12 +118,12 @@ class Recovery:
             ) from error
 
     def _file(self, queue: Queue) -> None:
-        """Move some of a queue's entries into pages, so that a replay needs little memory."""
+        """Move some of a queue's entries to the disk, so that a replay needs little memory."""
         entries, pager = self._entries.get(queue.id, {}), self._state.pager
         if pager is not None:
             pager.file(queue, entries)
-            # Each call examines the entries that fit no page again. So the more there are, the
-            # longer we wait before the next call.
+            # Entries that could not go into a page are examined again at each call. So the more
+            # there are, the longer we wait before the next call.
             more = max(pager.least_filed, len(entries) // 4)
             self._most[queue.id] = max(len(entries) + more, pager.most_replayed)
 
@@ -181,13 +185,13 @@ class Recovery:
         self._consumed.update(snapshot.consumed)
 
     def _add_queue(self, queue_id: int, spec: QueueSpec) -> None:
-        """Add a queue, replacing any queue of the same name whose deletion a repair has lost."""
+        """Add a queue, replacing one of the same name if a journal repair lost its deletion."""
         former = self._state.queues.get(spec.name)
         if former is not self._state.queues_by_id.get(queue_id, former):
             raise ValueError("two queues have one id")
         if former is not None and former.id == queue_id:
-            # The queue exists already, because a repair has replaced the first snapshot with a
-            # later one.
+            # The queue exists already, because a journal repair has replaced the first snapshot
+            # with a later one.
             self._topology.change_queue(former, spec, self._entries.get(queue_id, {}).values())
             return
         if former is not None:
@@ -195,7 +199,7 @@ class Recovery:
         self._topology.add_queue(queue_id, spec)
 
     def _add_exchange(self, spec: ExchangeSpec) -> None:
-        """Add an exchange, replacing any of the same name whose deletion a repair has lost."""
+        """Add an exchange, replacing one of that name if a journal repair lost its deletion."""
         if (former := self._state.exchanges.get(spec.name)) is not None:
             self._topology.remove_exchange(former)
         self._topology.add_exchange(spec)
@@ -301,10 +305,10 @@ class Recovery:
         return entries.get(pos)
 
     def _find_copied(self, record: CopyRecord) -> StoredBatch | None:
-        """Return what is known of a batch that was copied.
+        """Return the batch that a COPY record replaces, or None if the replay has not seen it.
 
         The batch may be in a page of a queue that the copy names. It may also be in a page of the
-        queue where it became a dead letter, if a repair has lost the record of that move.
+        queue where it became a dead letter, if a journal repair has lost the record of that move.
         """
         state = self._state
         if record.seq not in state.batches and state.pager is not None:

@@ -43,11 +43,12 @@ Beyond this limit, the oldest disconnections are forgotten, and stay counted as 
 """
 
 CRASHES_BEFORE_PAUSE: Final = 6  # limit
-"""From this many consumer crashes on, later messages can overtake a poison-message candidate.
-Random crashes rarely hit one message so often."""
+"""From this many consumer crashes on, later messages can overtake the message that is suspected of
+causing them. Random crashes rarely hit one message so often.
+"""
 
 CANDIDATE_PAUSE: Final = 1.0  # limit
-"""Seconds for which a candidate with `CRASHES_BEFORE_PAUSE` crashes waits after each further
+"""Seconds for which a message with `CRASHES_BEFORE_PAUSE` crashes waits after each further
 crash.
 """
 
@@ -209,7 +210,7 @@ class Retries:
         return retried
 
     def backed_off(self, entry: QueueEntry, until_ms: int, now: int) -> None:
-        """Make messages ready whose parking time, `until_ms`, is over."""
+        """Make the messages ready that were held back until `until_ms`."""
         bits = entry.queue.parked[entry][until_ms]
         entry.queue.unpark(entry, bits)
         self._state.put_back(entry, bits, now)

@@ -3,8 +3,8 @@
 A consumer that has no credit or whose connection is full leaves the rotation until it can take
 more, so a thousand idle consumers don't slow down a busy one.
 
-Consumers that take only foreign messages have a rotation of their own, so that the search
-for a consumer of a sealed batch need not skip them.
+Consumers that take only *foreign* messages (an extension's kind) have a rotation of their own, so
+that the search for a consumer of a sealed batch need not skip them.
 """
 
 from __future__ import annotations
@@ -85,8 +85,9 @@ class ConsumerRotation(Generic[C]):
     def next(self, *, foreign: bool, eligible: Callable[[C], bool] | None = None) -> C | None:
         """Return the next consumer that can take a message; None if there is none now.
 
-        `foreign` says that the message is foreign. All consumers take foreign messages, so the two
-        rotations then alternate. `eligible` says whether a consumer may have the message at all.
+        `foreign` says that the message is of an extension's kind. All consumers take such messages,
+        so `round` and `foreign_round` then alternate. `eligible` says whether a consumer may have
+        the message at all.
         """
         if not foreign:
             return _next(self.round, eligible)

@@ -65,7 +65,7 @@ class JournalPort(Protocol):
     """What the broker needs from its engine."""
 
     def append(self, kind: int, meta: bytes, payload: Sealed | None = None) -> int:
-        """Append a record after all earlier ones; return its lsn, which is higher than theirs.
+        """Append a record after all earlier ones; return its number, which is higher than theirs.
 
         Returns before the record is durable; the engine calls `Broker.durable` when it is.
         """
@@ -92,8 +92,8 @@ class BrokerState:
         self.queues_by_id: dict[int, Queue] = {}
         self.exchanges: dict[str, Exchange] = {}
         self.batches: dict[int, StoredBatch] = {}
-        """The batches in memory, by seq. The dict is in the order of the log, except for batches
-        whose copying failed.
+        """The batches in memory, by sequence number. The dict is in the order of the journal,
+        except for batches that compaction failed to copy.
         """
         self.dedup = Dedup(bounds.dedup_window_ms, bounds.max_dedup_entries)
         self.payloads = Payloads(bounds.max_payload, bounds.payload_idle_ms)
@@ -102,16 +102,16 @@ class BrokerState:
         self.backoffs: TimerWheel[tuple[QueueEntry, int]] = TimerWheel(
             _BACKOFF_QUANTUM_MS, _still_parked
         )
-        """Entries with messages that are parked until a certain time."""
+        """Entries with messages that are held back until a certain time."""
         self.delays: TimerWheel[QueueEntry] = TimerWheel(_BACKOFF_QUANTUM_MS, _still_delayed)
         """Entries that are not due yet."""
         self.durable = 0
-        """The lsn of the last record on disk. Only entries placed up to that record are
-        delivered.
+        """The number of the last journal record on disk. An entry is delivered only once the record
+        that put it in its queue is on disk.
         """
         self.recovered = 0
-        """The lsn of the last replayed record. Messages up to that record may have been delivered
-        before the start.
+        """The number of the last replayed journal record. Messages up to that record may have been
+        delivered before the broker's start.
         """
         self.bindings = 0
         self.busy: dict[Queue, None] = {}
@@ -125,16 +125,16 @@ class BrokerState:
 
     @cached_property
     def foreign_kind(self) -> MessageKind:
-        """The kind of foreign messages. Its extension is loaded when the first one is seen."""
+        """The kind of message that an extension adds. Its first message loads the extension."""
         return foreign_kind()
 
     @cached_property
     def foreign_index(self) -> MessageIndex:
-        """The foreign messages in all queues, by id."""
+        """The messages of an extension's kind in all queues, by id."""
         return self.foreign_kind.new_index()
 
     def use_pages(self, store: PageStore, options: PagingOptions) -> None:
-        """Let waiting batches go into pages. Call this while there is no queue yet."""
+        """Let waiting batches move to pages on disk. Call this while there is no queue yet."""
         self.pager = Pager(self.batches, self.expiries, self.payloads, store, options)
 
     def observe(self, observer: ChangeObserver | None) -> None:
@@ -199,7 +199,8 @@ class BrokerState:
     ) -> StoredBatch:
         """Add a batch that is in no queue yet. Its names are interned: many batches share them.
 
-        Raises `NotInstalled` for a foreign message whose extension is missing, and adds nothing.
+        Raises `NotInstalled` for a message whose kind needs an extension that is missing, and adds
+        nothing.
         """
         batch = StoredBatch(
             seq, batch_id, sys.intern(sender), sys.intern(routing_key), count, expires_ms, packed
@@ -210,7 +211,7 @@ class BrokerState:
         return batch
 
     def size_of(self, batch: StoredBatch) -> int:
-        """Return the size of a batch, including its payload if it is a manifest."""
+        """Return the size of a batch, including the large payload if the batch stands for one."""
         return batch.size + self.payloads.payload_size(batch.sender, batch.id)
 
     def forget(self, batch: StoredBatch) -> None:
@@ -257,8 +258,8 @@ class BrokerState:
     def end_delay(self, entry: QueueEntry, now: int) -> None:
         """Make the messages of an entry ready, because it is due."""
         bits = entry.queue.parked[entry][UNTIL_DUE]
-        # Clear `due_ms` only if the clock is confirmed. If the clock turns out to be wrong,
-        # `Broker.set_times` needs it to delay the entry again.
+        # Clear `due_ms` only if a client has confirmed the broker's time of day. If the clock turns
+        # out to be wrong, `Broker.set_times` needs it to delay the entry again.
         if entry.history is not None and self.times.confirmed:
             entry.history.was_due_ms, entry.history.due_ms = entry.history.due_ms, 0
         entry.queue.unpark(entry, bits)
@@ -289,7 +290,7 @@ class BrokerState:
         return True
 
     def remove_ready(self, entry: QueueEntry, bits: Bitmap) -> None:
-        """Remove messages as `remove` does, and mark the entry stale if it is no longer ready."""
+        """Remove messages as `remove` does, and tell the queue if the entry is no longer ready."""
         was_ready = entry.ready & bits
         self.remove(entry, bits)
         if was_ready and not entry.ready:

@@ -83,9 +83,9 @@ class SupersededConsumers:
         for entry, bits, was_isolated in taken_over if lost else ():
             for before, those in bitmap.by_level(entry.crashes, bits & entry.live).items():
                 # Many consumers can crash before the broker notices the first lost connection.
-                # These late crashes may make a message a candidate, but only count further if it
-                # was delivered alone. Otherwise harmless messages would come close to being
-                # dead-lettered.
+                # These late reports may make a message a poison-message candidate, but they count
+                # beyond that only if the message was delivered alone. Otherwise harmless messages
+                # would come close to being dead-lettered.
                 if was_isolated or before <= CRASHES_BEFORE_ISOLATION:
                     if self._state.observer is not None:
                         self._state.observer.keep(entry.batch)

@@ -1,4 +1,4 @@
-"""Converts the broker's `now`, which is a steady time, to the times that deadlines are stated in.
+"""Converts the broker's `now`, a monotonic time, to the times that deadlines are stated in.
 
 `ciphermq.server.engine.clock` says which time is for what.
 """
@@ -9,17 +9,20 @@ from typing import NamedTuple
 
 
 class Times(NamedTuple):
-    """The offsets in ms of the time of day and the trusted time from the steady time."""
+    """The offsets in ms from the monotonic time to the time of day and to the trusted time.
+
+    Messages expire by the trusted time, see `ciphermq.server.engine.clock`.
+    """
 
     day_offset: int = 0
     trusted_offset: int = 0
     expiry_paused: bool = False
     agreed_offset: int = 0
-    """The `day_offset` with which a client last agreed."""
+    """The value that `day_offset` had when a client's clock last agreed with the broker's."""
 
     @property
     def confirmed(self) -> bool:
-        """Whether a client has agreed with the time of day."""
+        """Whether a client's clock has agreed with the broker's time of day."""
         return self.day_offset == self.trusted_offset and not self.expiry_paused
 
     def of_day(self, now: int) -> int:

@@ -305,7 +305,7 @@ class Topology:
         return [binding for exchange in exchanges for binding in exchange.bindings]
 
     def snapshot(self) -> tuple[int, bytes]:
-        """Return the kind and body of the first record of a new segment."""
+        """Return the kind and body of the record with which a new journal segment begins."""
         state = self._state
         record = TopologyRecord(
             state.fingerprint_key,

@@ -164,7 +164,7 @@ class AtRestKey:
             ) from None
 
     def check_value(self) -> bytes:
-        """Return a value for a new catalog to store, so that it can detect a different key."""
+        """Return a value that a new catalog stores, to detect a different at-rest key later."""
         nonce = secrets.token_bytes(_NONCE_SIZE)
         return nonce + self._cipher.encrypt(nonce, b"", _CHECK_LABEL)
 

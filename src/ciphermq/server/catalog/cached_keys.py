@@ -18,7 +18,7 @@ _MAX_BYTES: Final = 32 * limits.MIB
 
 
 class CachedKey(NamedTuple):
-    """A client's or a group's record."""
+    """A client's or a group's key record."""
 
     version: int
     record: bytes
@@ -27,7 +27,7 @@ class CachedKey(NamedTuple):
 
 
 class CachedKeys:
-    """The most recently used records. The absence of a record is never cached."""
+    """The most recently used key records. The absence of a record is never cached."""
 
     def __init__(self, max_age: float, clock: Callable[[], float]) -> None:
         """Create a cache that serves a record for `max_age` seconds after it was last checked."""

@@ -2,8 +2,8 @@
 
 Since its first start, each catalog has contained a random value: the check value of its at-rest
 key. The catalog's name is derived from that value, so dumps and backups of any age have the same
-name. If a derived key changes, the check value changes too, and the original is retained as
-``first_check``.
+name. If the at-rest key is derived from ``encryption.aes_key`` and that setting changes, the check
+value changes too, and the original is retained as ``first_check``.
 """
 
 from __future__ import annotations

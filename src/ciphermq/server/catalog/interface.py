@@ -41,7 +41,7 @@ class CatalogExtension(Protocol):
 
 
 class Catalog(Protocol):
-    """Stores keys and metadata.
+    """Stores the clients' key records and the metadata of batches.
 
     A key record is durable once `put_key` returns. Metadata, one row for each batch, is buffered
     and written later. All methods are called on the event loop's thread, and none blocks it.
@@ -81,17 +81,17 @@ class Catalog(Protocol):
         """
 
     async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
-        """Return the newest record, or None if there is none.
+        """Return the client's newest key record, or None if there is none.
 
         Raises `CatalogError` if it can't be read or decrypted. With `cached`, a catalog whose
         database is unavailable may instead return the record that it has last seen, but never None.
         """
 
     async def keys(self) -> list[KeyEntry]:
-        """Return all stored records, sorted by client id."""
+        """Return all stored key records, sorted by client id."""
 
     async def group_versions(self) -> dict[str, int]:
-        """Return the version of each group's stored record. Groups have a slash in their name."""
+        """Return the version of each client group's key record. Groups' names have a slash."""
 
     def note_published(self, publication: Publication) -> None:
         """Record a stored batch. Never blocks; drops and counts the row if the buffer is full."""

@@ -48,7 +48,7 @@ class PendingRows(NamedTuple):
 
     batches: list[BatchRow]
     messages: list[Any]
-    """The extension's rows, whose format only the extension knows."""
+    """The rows of the extension for 1.x messages, whose format only the extension knows."""
 
     @property
     def rows(self) -> int:
@@ -112,7 +112,7 @@ class PendingMetadata:
                 row.last_dead_ms = at_ms
 
     def message_row(self, internal_id: bytes, new_row: Callable[[bytes], R]) -> R | None:
-        """Return the extension's row, which is added if necessary; None if the buffer is full.
+        """Return a 1.x message's row, which is added if necessary; None if the buffer is full.
 
         The caller holds `lock`.
         """
@@ -146,7 +146,7 @@ class PendingMetadata:
         return group
 
     def done(self, rows: int) -> None:
-        """Note that `rows` of the taken rows are written or discarded."""
+        """Note that rows from `take` are written or discarded. `rows` is their number."""
         with self.lock:
             self._in_flight -= rows
 

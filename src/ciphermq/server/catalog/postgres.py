@@ -1,9 +1,10 @@
 """The catalog in PostgreSQL.
 
-Keys are written at once, metadata later. The database may be unavailable at any time. Then keys
-can't be written, and only cached ones can be read (`postgres_keys`). Metadata waits in memory, at
-most `limits.MAX_PENDING_METADATA` rows, and is written when the database is back, each row once.
-The status shows whether the database is available, how many rows wait, and how many were dropped.
+Key records are written at once, the metadata of batches later. The database may be unavailable at
+any time. Then keys can't be written, and only cached ones can be read (`postgres_keys`). Metadata
+waits in memory, at most `limits.MAX_PENDING_METADATA` rows, and is written when the database is
+back, each row once. The status shows whether the database is available, how many rows wait, and how
+many were dropped.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _log = get_logger("catalog")
 
 
 class PostgresExtension(CatalogExtension, MessageWriter, Protocol):
-    """The extension's part of a PostgreSQL catalog."""
+    """The part of a PostgreSQL catalog that the extension for 1.x clients provides."""
 
     async def start(self, connection: Connection) -> None:
         """Check the extension's tables and recover its buffered rows. Called after migrations."""
@@ -195,7 +196,7 @@ class PostgresCatalog(MetadataNotes):
     # --- keys -----------------------------------------------------------------------------------
 
     async def put_key(self, client: str, version: int, record: bytes) -> None:
-        """Store a client's newest record; it is durable when this returns."""
+        """Store a client's newest key record; it is durable when this returns."""
         await self._keys.put(client, version, record)
 
     async def replace_key(
@@ -205,24 +206,24 @@ class PostgresCatalog(MetadataNotes):
         return await self._keys.replace(client, version, record, expected)
 
     async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
-        """Return the client's newest record. With `cached`, use the cache during an outage."""
+        """Return the client's newest key record. With `cached`, use the cache in an outage."""
         return await self._keys.get(client, cached=cached)
 
     async def keys(self) -> list[KeyEntry]:
-        """Return all stored records."""
+        """Return the client, version and date of each key record."""
         return await self._keys.entries()
 
     async def group_versions(self) -> dict[str, int]:
-        """Return the version of each group's record."""
+        """Return the version of each client group's key record."""
         return await self._keys.group_versions()
 
     # --- metadata -------------------------------------------------------------------------------
 
     async def merge(self, source: bytes, number: int, rows: list[tuple[Any, ...]]) -> None:
-        """Add a group of rows of batches from another catalog, unless it was added before.
+        """Add a numbered set of metadata rows from another catalog, unless it was added before.
 
-        `source` is 16 bytes that identify the other catalog, and `number` must rise with each of
-        its groups.
+        `source` is 16 bytes that identify the other catalog, and `number` must rise with each set
+        that comes from it.
         """
 
         async def add(connection: Connection) -> None:

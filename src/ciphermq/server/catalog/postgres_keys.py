@@ -4,7 +4,8 @@ Every look-up asks the database first. The cache answers only if that fails, and
 the database every few seconds, so that it drops the records that another server has replaced.
 
 A record's version never decreases. If the database has a lower one than the cache, a failover has
-lost a commit, and the cached record is stored again: it may be the removal of a group's member.
+lost a commit, and the cached record is stored again. That matters, because the lost version may
+have removed a member from a group.
 """
 
 from __future__ import annotations
@@ -99,7 +100,7 @@ class PostgresKeys:
         return entries
 
     async def group_versions(self) -> dict[str, int]:
-        """Return the version of each group's record."""
+        """Return the version of each client group's key record."""
         rows = await self._pool.ask(lambda each: each.fetch(schema.LIST_GROUPS), retry=True)
         return {group: _number(version) for group, version in rows}
 

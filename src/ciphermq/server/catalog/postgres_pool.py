@@ -83,7 +83,7 @@ class PostgresPool:
         self._next_fetch = 0.0
         self._pool: asyncpg.Pool | None = None
         self._poolers: dict[Address, bool] = {}
-        """Whether a host is a pooler; known from the first connection to it."""
+        """Whether each host is a pooler such as PgBouncer, as the first connection has shown."""
         self._ssl: ssl.SSLContext | str = "prefer"
         self._connections: WeakSet[Connection] = WeakSet()
         self._primary = PrimaryMonitor(
@@ -263,7 +263,7 @@ class PostgresPool:
     def explain(self, error: BaseException) -> str:
         """Return what went wrong and what to do, without the password."""
         explanation = _explain(error)
-        # No known message contains the password; this makes sure of it.
+        # No known error message contains the password, but hide it in case one does.
         return explanation.replace(self._password, "(hidden)") if self._password else explanation
 
     def _tls(self) -> ssl.SSLContext | str:

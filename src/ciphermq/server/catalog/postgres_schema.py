@@ -158,9 +158,9 @@ ADVANCE: Final = """
         WHERE w.seq < excluded.seq
     RETURNING 1
 """
-"""Records the number of a writer's group of rows. Returns no row if that group was committed
-before, which happens when the connection broke before the answer arrived. The group must then be
-skipped, or its delivery counts would be added twice.
+"""Records the number of the group of metadata rows that a server is writing. Returns no row if that
+group was committed before, which happens when the connection broke before the answer arrived. The
+group must then be skipped, or its delivery counts would be added twice.
 """
 
 LEAVE: Final = "DELETE FROM ciphermq_writers WHERE writer = $1 OR seen_ms < $2"

@@ -51,7 +51,7 @@ _ROW_ERRORS: Final = (
 
 
 class MessageWriter(Protocol):
-    """Writes the extension's rows, in the same transactions as the rows of batches."""
+    """Writes the rows of 1.x messages, in the same transactions as the rows of batches."""
 
     def begin_flush(self, deferred: list[Any]) -> None:
         """Put the rows that the previous flush deferred back into the buffer."""
@@ -173,7 +173,8 @@ class MetadataWriter:
         """Write groups of rows until one of them has emptied the buffer.
 
         Later rows wait for the next flush. Under steady traffic some arrive during every commit,
-        and an endless flush would hold up traces, pruning and the deletion of the spool's files.
+        and an endless flush would hold up traces, pruning and the deletion of the files in which
+        the extension keeps its buffered rows.
         """
         emptied = False
         while self._unwritten or not emptied:

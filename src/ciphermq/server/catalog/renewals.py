@@ -1,4 +1,4 @@
-"""The catalog's table of renewal requests and the CA's answers, with one row for each holder.
+"""The catalog's table of certificate renewal requests and the CA's answers, by holder.
 
 All of this data is public, and can be requested again. The table is created at its first use and is
 not part of the versioned schema, so that older servers can still open the catalog.

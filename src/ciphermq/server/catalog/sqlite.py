@@ -50,15 +50,15 @@ _GROUP_ROWS: Final = 1_000
 """Rows that a move to PostgreSQL copies at a time."""
 
 _FREE_SPACE_ATTEMPTS: Final = 4
-"""How often the write of a key asks for disk space. Once is not enough, because other writers may
-take the space first.
+"""How often the write of a key record asks for space on a full disk. Once is not enough, because
+other writers may take the space first.
 """
 
 _log = get_logger("catalog")
 
 
 class SqliteExtension(CatalogExtension, Protocol):
-    """The extension's part of a SQLite catalog."""
+    """The part of a SQLite catalog that the extension for 1.x clients provides."""
 
     def write(self, connection: sqlite3.Connection, rows: list[Any]) -> None:
         """Write the extension's buffered rows in the open transaction, on the catalog's thread."""
@@ -72,7 +72,7 @@ class SqliteCatalog(MetadataNotes):
 
     The file is created if it doesn't exist. With `metadata_days` 0, no metadata is stored. `clock`
     returns seconds since the epoch. `free_space` is called on the catalog's thread when the disk is
-    too full for a key, and returns whether it has freed some space.
+    too full for a key record, and returns whether it has freed some space.
     """
 
     def __init__(
@@ -127,7 +127,7 @@ class SqliteCatalog(MetadataNotes):
     # --- key records ----------------------------------------------------------------------------
 
     async def put_key(self, client: str, version: int, record: bytes) -> None:
-        """Store a client's newest record; it is durable when this returns."""
+        """Store a client's newest key record; it is durable when this returns."""
         await self.store(lambda connection: self._replace_key(connection, client, version, record))
 
     async def replace_key(
@@ -148,7 +148,7 @@ class SqliteCatalog(MetadataNotes):
         return stored
 
     async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
-        """Return the client's newest record. A local file needs no cache."""
+        """Return the client's newest key record. A local file needs no cache."""
         found = await self.call(lambda connection: _stored(connection, client))
         if found is None:
             return None
@@ -156,13 +156,13 @@ class SqliteCatalog(MetadataNotes):
         return self.key.open(client, version, sealed)
 
     async def keys(self) -> list[KeyEntry]:
-        """Return all stored records."""
+        """Return the client, version and date of each key record."""
         query = "SELECT client, version, stored_ms FROM keys ORDER BY client"
         rows = await self.call(lambda connection: connection.execute(query).fetchall())
         return [KeyEntry(row[0], int.from_bytes(row[1], "big"), row[2]) for row in rows]
 
     async def group_versions(self) -> dict[str, int]:
-        """Return the version of each group's record."""
+        """Return the version of each client group's key record."""
         query = "SELECT client, version FROM keys WHERE client LIKE '%/%'"
         rows = await self.call(lambda connection: connection.execute(query).fetchall())
         return {group: int.from_bytes(version, "big") for group, version in rows}
@@ -170,8 +170,8 @@ class SqliteCatalog(MetadataNotes):
     async def store(self, write: Callable[[sqlite3.Connection], object]) -> None:
         """Run `write` in a synced transaction, borrowing disk space if the disk is full.
 
-        A key must be stored even on a full disk, because its client may be the receiver that would
-        free the disk.
+        A key record must be stored even on a full disk, because its client may be the receiver that
+        would free the disk.
         """
 
         def store(connection: sqlite3.Connection) -> None:
@@ -310,8 +310,8 @@ class SqliteCatalog(MetadataNotes):
         return connection
 
     def _check_key(self, connection: sqlite3.Connection) -> None:
-        # The data directory's markers identify the catalog by this row. So the row must be on the
-        # disk before a marker is written.
+        # The data directory's marker files identify the catalog by this row. So the row must be on
+        # the disk before a marker is written.
         with _synced(connection), _transaction(connection):
             query = "SELECT value FROM settings WHERE name = 'at_rest_check'"
             row = connection.execute(query).fetchone()
@@ -362,7 +362,7 @@ class SqliteCatalog(MetadataNotes):
                 connection.executemany(sqlite_schema.MERGE_ROW, map(astuple, group.batches))
                 if self.extension is not None:
                     self.extension.write(connection, group.messages)
-        except Exception as error:  # noqa: BLE001  (keys must still be served after any error)
+        except Exception as error:  # noqa: BLE001  (key look-ups must survive any error)
             self._counters.add("metadata_rows_failed", group.rows)
             if not self._failing:
                 _log.error("metadata can't be written; messages are not affected", why=str(error))
@@ -410,7 +410,8 @@ def _stored(connection: sqlite3.Connection, client: str) -> tuple[int, bytes] | 
 def _synced(connection: sqlite3.Connection) -> Iterator[None]:
     """Sync to the disk every commit that is made inside this context.
 
-    If a power cut lost a confirmed key, senders would know a higher version than the server has.
+    If a power cut lost a confirmed key record, senders would know a higher version than the server
+    has.
     """
     connection.execute("PRAGMA synchronous = FULL")
     try:

@@ -66,7 +66,7 @@ class Arrivals:
             self._left[queue] = max(0, self._left[queue] - messages)
 
     def done(self, queue: str) -> None:
-        """Let publishes into the queue, because all of its older messages have arrived."""
+        """Allow publishes to the queue, because all of its older messages have arrived."""
         if self._left.pop(queue, None) is None:
             return
         before: list[_HeldPublish] = []
@@ -83,11 +83,11 @@ class Arrivals:
     # --- for the engine -----------------------------------------------------------------------
 
     def left(self, queue: str) -> int:
-        """Return how many messages are still to come."""
+        """Return how many of a queue's messages are still to come from the other engine."""
         return self._left.get(queue, 0)
 
     def require(self, queue: str) -> None:
-        """Raise `Unavailable` if anything is still to come into the queue."""
+        """Raise `Unavailable` if messages are still to come into the queue from another engine."""
         if queue in self._left:
             raise self._why(queue)
 

@@ -10,9 +10,9 @@ time             is for                                    when the system's clo
 `retention`      deleting unfinished payloads              is the earlier of steady and trusted
 ===============  ========================================  ====================================
 
-Expiry can't be undone, and a clock that jumps ahead is often wrong. So expiry waits until a
-client's clock confirms the new time. The clock can be just as wrong at the start, so nothing
-expires before the first client has connected either.
+The steady clock is monotonic. Expiry can't be undone, and a clock that jumps ahead is often wrong.
+So expiry waits until a client's clock confirms the new time. The clock can be just as wrong at the
+start, so nothing expires before the first client has connected either.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.server.broker.times import Times
 
 _MIN_JUMP_MS: Final = 500
-"""A smaller difference between the system's clock and the steady clock doesn't count as a jump. NTP
-makes such corrections gradually, and to both clocks alike.
+"""A smaller difference between the system's clock and the monotonic clock doesn't count as a jump.
+NTP makes such corrections gradually, and to both clocks alike.
 """
 _LOCAL_JUMP_MS: Final = 7 * limits.DAY * 1000
 """The largest jump that a client on the broker's own machine can confirm. Such a client reads the
@@ -49,7 +49,7 @@ def _awake_ms() -> int:
 
 
 class BrokerClock:
-    """The steady clock, and how far the time of day is from it. Times are in ms since 1970."""
+    """A monotonic (steady) clock, and the time of day's offset from it. All in ms since 1970."""
 
     def __init__(
         self,
@@ -66,15 +66,15 @@ class BrokerClock:
         self._awake = awake
         self._suspended_ms = self.steady() - awake()
         self._agreed_ms = 0
-        """The `offset_ms` with which a client last agreed."""
+        """The value that `offset_ms` had when a client's clock last agreed with the broker's."""
         self._listeners: list[Callable[[], None]] = []
         self.offset_ms = 0
-        """The time of day minus the steady time."""
+        """The time of day minus the monotonic time."""
         self.unconfirmed_ms = 0
-        """How far the clock has jumped forwards since a client agreed with it."""
+        """How far the clock has jumped forwards since a client's clock last agreed with it."""
         self.expiry_paused = False
-        """Whether expiry is paused, because no client has connected since the start, or only
-        clients whose clocks disagree.
+        """Whether expiry is paused, because no client has connected since the broker's start, or
+        only clients whose clocks disagree.
         """
         self.jumps = 0
 
@@ -96,7 +96,7 @@ class BrokerClock:
 
     @property
     def set_back_ms(self) -> int:
-        """How far the clock has jumped backwards since a client agreed with it."""
+        """How far the clock has jumped backwards since a client's clock last agreed with it."""
         return max(0, self._agreed_ms - self.offset_ms)
 
     def times(self) -> Times:
@@ -111,7 +111,7 @@ class BrokerClock:
     # --- changes ------------------------------------------------------------------------------
 
     def on_change(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever deadlines have to be worked out again."""
+        """Call `listener` whenever a change of the clocks means recomputing deadlines."""
         self._listeners.append(listener)
 
     def _changed(self) -> None:
@@ -124,7 +124,7 @@ class BrokerClock:
         self._changed()
 
     async def watch(self) -> None:
-        """Notice jumps until cancelled."""
+        """Check for jumps of the system's clock, until cancelled."""
         while True:
             self.check()
             await asyncio.sleep(_INTERVAL)

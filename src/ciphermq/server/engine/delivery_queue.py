@@ -29,7 +29,7 @@ Callback = Callable[[Result], None]
 
 
 class PayloadSource(Protocol):
-    """The sealed bytes of batches."""
+    """Provides the sealed bytes of batches, from memory or from disk."""
 
     def fresh(self, seq: int) -> Sealed | None:
         """Return a batch's bytes if they are in memory."""
@@ -83,7 +83,7 @@ class DeliveryQueue:
 
     @property
     def reading(self) -> bool:
-        """Whether any deliveries have already used credit, but still wait for their bytes."""
+        """Whether any deliveries have used credit, but still wait for their bytes from disk."""
         return bool(self._waiting)
 
     def push(self, held: Unacked) -> None:

@@ -26,7 +26,7 @@ from ciphermq.server.engine.delivery_queue import (
 from ciphermq.server.engine.interface import Delivery, EngineSink
 
 _DELIVERIES_PER_RUN: Final = 256
-"""Maximum deliveries before the dispatch lets the event loop run other tasks."""
+"""Maximum deliveries before `Dispatch` lets the event loop run other tasks."""
 
 Event = Callable[[str, bytes, int, int], None]
 """The type of the callback of `Engine.on_event`."""
@@ -35,7 +35,7 @@ _log = get_logger("engine")
 
 
 class EngineStore(Protocol):
-    """What the dispatch needs to know of the engine's storage."""
+    """What `Dispatch` needs to know of the engine's storage."""
 
     @property
     def failure(self) -> Exception | None:
@@ -71,7 +71,7 @@ class Dispatch:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0
         self.delivered = 0
-        """Messages delivered since the start."""
+        """Messages delivered since the broker's start."""
         self.redelivered = 0
         """How many of the delivered messages may have been delivered before."""
         self.damaged = 0
@@ -102,7 +102,7 @@ class Dispatch:
         self.wake()
 
     def wake(self) -> None:
-        """Schedule one run, because a message may be ready or a deadline may have moved closer."""
+        """Schedule a round of deliveries, because a message may be ready or a deadline nearer."""
         if not self._awake:
             self._awake = True
             self._loop.call_soon(self._run)
@@ -197,7 +197,7 @@ class Dispatch:
         return consumer.number
 
     def take_credit(self, number: int, messages: int) -> bool:
-        """Take a consumer's credit for transient messages; return False if it has none."""
+        """Use a consumer's credit for transient (unstored) messages; return False if it can't."""
         consumer = self._broker.state.deliveries.consumers.get(number)
         if consumer is None or consumer.credit <= 0 or consumer.queue.spec.paused:
             return False
@@ -221,7 +221,7 @@ class Dispatch:
             self._loop.call_soon(outgoing.sink.cancelled, consumer.number, reason, code)
 
     def resume(self, owner: object) -> None:
-        """Deliver to the owner's consumers again, because they may take more."""
+        """Deliver to the consumers of the connection `owner` again, because they may take more."""
         self._broker.resume(owner)
         self.wake()
 

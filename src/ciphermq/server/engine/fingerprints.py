@@ -21,12 +21,12 @@ _NONCE: Final = bytes(12)
 
 
 def new_key() -> bytes:
-    """Return a new key, which must be retained as long as the fingerprints."""
+    """Return a new AES key for fingerprints, which must be retained as long as the fingerprints."""
     return secrets.token_bytes(_KEY_SIZE)
 
 
 class Fingerprints:
-    """Computes fingerprints with one key."""
+    """Computes the fingerprints of batches for deduplication, with one AES key."""
 
     def __init__(self, key: bytes) -> None:
         self.of: Callable[[bytes | bytearray | memoryview], bytes] = partial(

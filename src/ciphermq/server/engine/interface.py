@@ -46,8 +46,8 @@ class Guarantees(msgspec.Struct, frozen=True):
     counts lag a moment.
     """
     exclusive: bool = False
-    """Whether a consumer can have a queue to itself, with its successor getting the rest in
-    order.
+    """Whether a consumer can have a queue to itself. When that consumer ends, its successor gets
+    the remaining messages in order.
     """
 
 
@@ -95,7 +95,7 @@ class Delivery(msgspec.Struct, frozen=True):
 
 
 class Peeked(msgspec.Struct, frozen=True):
-    """What the broker can show of a waiting batch without any key."""
+    """What the broker can show of a waiting batch without decrypting it."""
 
     batch_id: bytes
     header: Header
@@ -135,8 +135,8 @@ class QueueState(msgspec.Struct, frozen=True):
     retried: int = 0
     """How many of the messages that count as ready wait for another delivery attempt."""
     siblings: int = 0
-    """How many more entries than batches the queue has. Each rejection creates a separate entry for
-    its batch.
+    """How many more entries than batches the queue has. A batch has several entries in one queue if
+    its messages were rejected or redriven into that queue separately.
     """
 
 
@@ -239,13 +239,13 @@ class Engine(Protocol):
     async def oldest_sealed(self, names: list[str], since_ms: int) -> list[OldestSealed]:
         """Return when each queue's oldest batch was sealed, ignoring those before `since_ms`.
 
-        This covers the batches wherever they are stored. Foreign messages are left out, and so are
-        dead letters whose sender was refused.
+        This covers the batches wherever they are stored. Messages of an extension's kind are left
+        out, and so are dead letters whose sender the receiver has refused.
         """
 
     def queues(self) -> list[QueueInfo]: ...
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return the chunk queues whose names begin with `prefix`, if `queues` omits them."""
+        """Return large payloads' chunk queues that begin with `prefix`, if `queues` omits them."""
 
     def exchange(self, name: str) -> ExchangeSpec | None: ...
     def exchanges(self) -> list[ExchangeSpec]: ...
@@ -291,7 +291,7 @@ class Engine(Protocol):
         consumers get `Unavailable` while it or its unacked messages remain, and it gets
         `Unavailable` while others remain. This needs an engine with the guarantee `exclusive`.
 
-        If `kind` is given, the consumer takes only foreign messages, by that kind's rules.
+        If `kind` is given, the consumer takes only messages of that extension's kind, by its rules.
         """
 
     def add_credit(self, consumer: int, messages: int) -> None: ...
@@ -318,15 +318,15 @@ class Engine(Protocol):
         """
 
     async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
-        """Return a chunk of an unacked manifest's payload. Chunks are numbered from 1.
+        """Return a chunk of a large payload. Chunks are numbered from 1.
 
-        `tag` is the manifest's delivery, whose ack timeout starts again. Raises
-        `PreconditionFailed` if that delivery is settled or has timed out, `NotFound` if there is no
-        such chunk.
+        `tag` is the unacked delivery of the payload's manifest, the message that stands for the
+        payload. The delivery's ack timeout starts again. Raises `PreconditionFailed` if that
+        delivery is settled or has timed out, `NotFound` if there is no such chunk.
         """
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
-        """Deliver the client's unacked foreign message again.
+        """Deliver a client's unacked message again. It must be foreign (an extension's kind).
 
         Returns false if another server may have the message, and is asked to deliver it. Raises
         `NotFound` if no queue holds it, `AccessRefused` if it belongs only to other clients.
@@ -428,13 +428,14 @@ class Engine(Protocol):
     def tell_servers(self, group: str) -> None:
         """Send a notice to any other servers that share these queues.
 
-        The notice names a changed group, or has a prefix that `KeyDirectory` defines.
+        The notice names a group of clients whose key record has changed, or has a prefix that
+        `KeyDirectory` defines.
         """
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:
         """Call `callback` with each notice that another server passes to `tell_servers`.
 
-        An empty notice means that any record may have changed.
+        An empty notice means that any key record may have changed.
         """
 
     def on_loss(self, callback: Callable[[str], None]) -> None:
@@ -451,7 +452,7 @@ class Engine(Protocol):
         """
 
     def dead_by_reason(self) -> dict[str, int]:
-        """Return how many messages were dead-lettered since the start, by reason."""
+        """Return how many messages were dead-lettered since the broker's start, by reason."""
 
     @property
     def sync_times(self) -> Histogram | None:

@@ -41,7 +41,7 @@ def state_of(queue: Queue, times: Times) -> QueueState:
 def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueState:
     """Return the state of a queue that is split into one part for each consuming client.
 
-    `unconsumed` says that messages are waiting elsewhere, and nobody consumes the queue.
+    `unconsumed` says that messages are waiting outside these parts, and nobody consumes the queue.
     """
     found = [state_of(each, times) for each in parts]
     consumers = [consumer for each in found for consumer in each.consumers]
@@ -82,7 +82,7 @@ def sum_of(
 
 
 def log_abandoned(payload: UnfinishedPayload) -> None:
-    """Log a payload that is deleted because its sender did not finish it."""
+    """Log a large payload that is deleted because its sender did not finish it."""
     _log.warning(
         "a payload was deleted: its sender did not finish it and has not continued",
         client=payload.client,
@@ -138,7 +138,8 @@ def peeked(entry: QueueEntry, sealed: Sealed | None, pos: int = 0) -> Peeked:
     batch = entry.batch
     return Peeked(
         batch_id=batch.batch_id,
-        # A foreign message has no header of its own, so one is built from the broker's metadata.
+        # A message of an extension's kind has no header of its own, so one is built from the
+        # broker's metadata.
         header=_known(entry) if sealed is None or batch.foreign else read_header(sealed),
         live=entry.live,
         size=batch.size,

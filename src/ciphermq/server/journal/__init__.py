@@ -1,4 +1,4 @@
-"""The journal, a durable log: groups, segments, recovery. It is independent of the broker."""
+"""The journal, a durable log of records in segment files. It is independent of the broker."""
 
 from ciphermq.server.journal.disk import Buffer, Files, OsFiles
 from ciphermq.server.journal.format import Location

@@ -2,8 +2,9 @@
 
 Any prefix of a log is a valid log too, so the copy need not show a single instant. All segments are
 opened first, because an open segment can still be read after it is dropped. Then they are copied,
-oldest first. The copy includes whatever the broker appends meanwhile, up to some point. A group
-that was only half written is cut off, and a segment that was just being created is left out.
+oldest first. The copy includes whatever the broker appends meanwhile, up to some point. A group of
+records that was only half written is cut off, and a segment that was just being created is left
+out.
 """
 
 from __future__ import annotations
@@ -122,15 +123,16 @@ def _copy_file(files: OsFiles, source: int, path: Path) -> Iterator[int]:
 def _check(
     files: OsFiles, directory: Path, target: Path, sources: dict[int, int]
 ) -> tuple[BackedUp, ScannedGroup | None]:
-    """Read the copy as a start of the broker would, and cut off a half-written group.
+    """Read the copy as a start of the broker would, and cut off half-written records.
 
-    Returns the copy's contents, and its last group.
+    Returns the copy's contents, and its last group of records.
     """
     try:
         copied, end, torn = _scan_copy(files, directory, target)
     except JournalDamaged:
-        # On a full disk the broker removes a half-written group and writes another in its place, so
-        # a copy of the last segment may hold parts of both. A second copy is consistent.
+        # On a full disk the broker removes a half-written group of records and writes another in
+        # its place, so a copy of the last segment may hold parts of both. A second copy is
+        # consistent.
         last = max(sources)
         files.unlink(segment_path(target, last))
         for _ in _copy_file(files, sources[last], segment_path(target, last)):
@@ -139,7 +141,7 @@ def _check(
         copied, end, torn = _scan_copy(files, directory, target)
     last = end.segment if end else 0
     for segment in sources:
-        if segment > last:  # the broker was just creating it: it has no group
+        if segment > last:  # the broker was just creating this segment: it has no records
             files.unlink(segment_path(target, segment))
             files.sync_directory(target)
     if torn is not None and torn.path == segment_path(target, last):

@@ -42,23 +42,23 @@ FILE_SIZE: Final = 2 * _SLOT_SIZE
 
 
 class Bounds(NamedTuple):
-    """The minimum extent that a log must have. All numbers are 0 in a log without groups."""
+    """The minimum extent that a log must have. All numbers are 0 in a log without records."""
 
     journal: bytes
     """The journal's random id, which doesn't change with compactions, repairs and backups."""
     first: int = 0
     last: int = 0
     marker: bytes = bytes(8)
-    """The last segment's marker. It tells that segment apart from a segment with the same number in
-    another log.
+    """The random bytes that begin each group of records in the last segment. They tell that segment
+    apart from a segment with the same number in another log.
     """
     sequence: int = 0
-    """The sequence number of a group in the last segment that is known to be synced."""
+    """The sequence number of a group of records in the last segment that is known to be synced."""
     closed: bool = False
-    """Whether the log was closed after that group."""
+    """Whether the log was closed after the group `sequence`."""
 
     def outgrown(self, end: ScannedGroup | None) -> bool:
-        """Whether a log that ends with `end` was extended by a broker that records no bounds."""
+        """Whether a log that ends with `end` was extended by a broker too old for bounds."""
         if end is None or end.segment < self.last:
             return False
         if self.closed:
@@ -69,7 +69,7 @@ class Bounds(NamedTuple):
 
 
 class BoundsFile:
-    """The bounds of the log in a directory."""
+    """The file that records which segments a log begins and ends with (the log's bounds)."""
 
     def __init__(self, files: Files, directory: Path) -> None:
         """Read the file, if there is one."""
@@ -155,7 +155,8 @@ class BoundsFile:
             return []
         gaps = self._missing(bounds.first, min(segments[0] - 1, bounds.last))
         # An older broker compacts without updating the bounds. That looks like a loss if it began
-        # no new segment or, after an orderly stop, wrote nothing. So mention that possibility.
+        # no new segment or, after an orderly stop, wrote nothing. So the error mentions that
+        # possibility.
         older = " (nothing is lost if an older CipherMQ has run here since, and compacted it)"
         return [gap._replace(reason=gap.reason + older) for gap in gaps]
 
@@ -201,7 +202,7 @@ class BoundsFile:
 
 
 def _decode(data: bytes) -> tuple[int, Bounds] | None:
-    """Return the generation and the bounds of a slot; None if it is not valid."""
+    """Return the generation and the bounds in one of the file's two slots, or None if invalid."""
     body, crc = data[: _SLOT.size], data[_SLOT.size : _SLOT.size + 4]
     if not body.startswith(_MAGIC) or crc != crc32(body).to_bytes(4, "big"):
         return None

@@ -75,7 +75,7 @@ class Location(NamedTuple):
 
     segment: int
     offset: int
-    """The offset of its first byte in the segment's file."""
+    """The offset of the payload's first byte in the segment's file."""
     length: int
     crc: int
 
@@ -90,11 +90,11 @@ class JournalEntry(NamedTuple):
     crc: int
     """The CRC of the payload; 0 without one."""
     essential: bool
-    """Whether the record's payload may use the reserve when the disk is full."""
+    """Whether the record's payload may use the reserved disk space when the disk is full."""
 
 
 Record = tuple[int, int, bytes, Location | None]
-"""``(lsn, kind, meta, location)``, as replayed."""
+"""A record as it is replayed: its number (lsn), kind, metadata and payload location."""
 
 
 class SegmentHeader:
@@ -105,12 +105,12 @@ class SegmentHeader:
     def __init__(self, segment: int, first_sequence: int, secret: bytes) -> None:
         self.segment = segment
         self.first_sequence = first_sequence
-        """The sequence number of the segment's first group, one above the previous segment's
-        last.
+        """The sequence number of the segment's first group of records, one above the previous
+        segment's last.
         """
         self.secret = secret
         self.marker = secret[:8]
-        """The bytes that begin each of the segment's groups."""
+        """The bytes that begin each of the segment's groups of records."""
         self.seed = crc32(segment.to_bytes(8, "big"), crc32(secret[8:]))
         """The start value of the segment's CRCs, before the offset is mixed in."""
 
@@ -150,7 +150,7 @@ def decode_header(block: bytes, segment: int, *, at: int = 0) -> SegmentHeader:
 
 
 class GroupHeader(NamedTuple):
-    """A group's lengths, and its place in the order of groups."""
+    """The sequence number and lengths of a group: records that are written and synced together."""
 
     sequence: int
     records: int
@@ -166,7 +166,7 @@ class GroupHeader(NamedTuple):
 def encode_group(
     header: SegmentHeader, offset: int, sequence: int, entries: Sequence[JournalEntry]
 ) -> tuple[list[Buffer], list[tuple[int, Location | None]]]:
-    """Encode a group for `offset`; return its buffers, and each record's ``(lsn, location)``.
+    """Encode records as one group at `offset`; return buffers, and each ``(lsn, location)``.
 
     Payloads are not copied: they are among the buffers.
     """
@@ -215,7 +215,7 @@ def decode_group_header(data: bytes, header: SegmentHeader, offset: int) -> Grou
 
 
 def first_lsn(data: bytes, header: SegmentHeader, offset: int) -> int:
-    """Return the lsn of the first record of a group, from its first bytes, or raise `BadBytes`.
+    """Return the number of a group's first record from its first bytes, or raise `BadBytes`.
 
     The record itself is not checked.
     """

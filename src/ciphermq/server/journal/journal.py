@@ -1,15 +1,16 @@
 """The durable log: records are written in one order to files that survive a crash at any time.
 
 A record has a kind, a small body (its *meta*) and perhaps a payload; the journal doesn't interpret
-them. Each appended record gets an ascending number (lsn) and becomes durable with its group. A
-start reads back only the metas; payloads are read one by one, by location.
+them. Each appended record gets an ascending number (lsn) and becomes durable with its *group*, the
+records that are written and synced together. A start reads back only the metas; payloads are read
+one by one, by location.
 
 The log is a sequence of segment files (see `format`). Each segment begins with a snapshot of the
 state that the journal's owner would otherwise need older segments for. So the oldest segment can be
 dropped as soon as the owner has appended its live records again. The modules:
 
     writer     the thread that writes, syncs and confirms groups
-    recovery   a start: replays the log, cuts off a torn end, stops at damage
+    recovery   a start: replays the log, cuts off a half-written end, stops at damage
     segments   the files, and how much of each is live
     bounds     which segments the log begins and ends with, so that a missing one is noticed
     reserve    the disk space that is held back for a full disk
@@ -59,15 +60,15 @@ from ciphermq.server.journal.writer import (
 )
 
 Snapshot = Callable[[], tuple[int, bytes]]
-"""A function that returns the kind and meta of a snapshot record. The snapshot replaces everything
-in older segments except the payloads.
+"""A function that returns the kind and metadata of a snapshot record. The snapshot replaces
+everything in older segments except the payloads.
 """
 
 MAX_SIZE: Final = 1 << 30
 """The maximum size of a segment, group or record, so that lengths and offsets are below 2**32."""
 _LEND_TIMEOUT: Final = 10.0
-"""Seconds to wait for the writer to lend space. The wait is limited, because the writer may have
-stopped.
+"""Seconds to wait for the writer thread to lend disk space to another file. The wait is limited,
+because the writer may have stopped.
 """
 
 
@@ -78,14 +79,14 @@ class JournalStats(msgspec.Struct, frozen=True):
     size: int
     """Bytes of all segments."""
     live: int
-    """Bytes of records whose payload was not released."""
+    """Bytes of records whose payload is still needed."""
     groups: int
-    """Groups written since the start."""
+    """Groups of records written since the start. Each group takes one sync."""
     sync_ms_p50: float
     """The median duration of the last 4,096 syncs, or 0 before the first."""
     sync_ms_p99: float
     reserve: int
-    """Bytes reserved now."""
+    """Bytes of disk space that are now held in reserve for a full disk."""
     reserve_whole: bool
     """Whether the reserve is complete. If not, the disk is full and publishes are refused."""
     pending: int
@@ -95,8 +96,9 @@ class JournalStats(msgspec.Struct, frozen=True):
 class Journal:
     """The log of one directory. Call `open` and `start` first, and `close` last.
 
-    `append`, `release`, `oldest_due` and `drop_oldest` must be called on one owner thread; `read`
-    and `stats` may be called on any thread. The callbacks run in the writer thread.
+    `append`, `release`, `oldest_due` and `drop_oldest` must all be called on the same thread, the
+    *owner* thread; `read` and `stats` may be called on any thread. The callbacks run in the writer
+    thread.
     """
 
     def __init__(
@@ -111,8 +113,8 @@ class Journal:
         _check_size("a segment", segment_size, SMALLEST_SEGMENT)
         _check_size("a group", max_group, 1)
         self.identity = ""
-        """The journal's id, read from the bounds by `open`. Empty if a full disk had no space for
-        the bounds.
+        """The journal's id, which `open` reads from the file ``bounds``. Empty if a full disk had
+        no space for that file.
         """
         self._directory = directory
         self._files = OsFiles() if files is None else files
@@ -139,9 +141,9 @@ class Journal:
         """Lock the directory (created if missing), replay its log, and make its end durable.
 
         `replay` is called with each record in order; it may call `release`. `resume` is called
-        first. If it returns a mark, which must fit the log, only the records after that mark are
-        replayed. Raises `JournalInUse`, `JournalDamaged`, `JournalFailed`; after an error the
-        journal is closed.
+        first. If it returns a `Mark`, which must be a position in this log, only the records after
+        that position are replayed. Raises `JournalInUse`, `JournalDamaged`, `JournalFailed`; after
+        an error the journal is closed.
         """
         if self._closed or self._lock_fd >= 0:
             raise UsageError(f"the journal {self._directory} was opened before")
@@ -194,9 +196,9 @@ class Journal:
 
         `append` calls `snapshot`, on its own thread, whenever a segment begins. The other callbacks
         run in the writer thread and must not block: `on_durable` gets ``(lsn, location)`` of each
-        record of a group that is now on disk. `on_refused` gets the lsns of records that were not
-        written because the disk is full (`JournalFull`). `on_failed` is called once, when nothing
-        can be confirmed any more.
+        record of a group that is now on disk. `on_refused` gets the numbers of records that were
+        not written because the disk is full (`JournalFull`). `on_failed` is called once, when
+        nothing can be confirmed any more.
 
         After `on_refused` all records with a payload are refused until `resume`, even if there is
         space.
@@ -246,7 +248,7 @@ class Journal:
         essential: bool = False,
         deferred: bool = False,
     ) -> int:
-        """Append a record to the log; return its lsn without waiting for the disk.
+        """Append a record to the log; return its number (lsn) without waiting for the disk.
 
         A `deferred` record is written together with the next record that is not deferred, or when
         `flush` is called.
@@ -294,7 +296,7 @@ class Journal:
                 self._writer.queue.put(entry)
 
     def resume(self, refused: int) -> None:
-        """Accept payloads again, once all refusals up to the lsn `refused` have been reported.
+        """Accept payloads again, once all refusals up to the record `refused` have been reported.
 
         Only records appended after this call may be written, because an earlier record could
         overtake a refused one.
@@ -359,23 +361,23 @@ class Journal:
         self._usage.released(location)
 
     def count_live(self, segment: int, records: int, size: int) -> None:
-        """Count `records` payloads of a segment, of `size` bytes together, as live.
+        """Count `records` payloads of a segment, of `size` bytes together, as still needed.
 
-        This is for the payloads before a mark, which a start doesn't replay. Negative numbers
-        release payloads.
+        This is for the payloads before the position at which a start resumes, which are not
+        replayed. Negative numbers release payloads.
         """
         self._usage.changed(segment, records, size)
 
     @property
     def last_group(self) -> WrittenGroup | None:
-        """The last group on the disk."""
+        """The last group of records on the disk."""
         return self._writer.last if self._writer else None
 
     def mark(self, lsn: int, before: WrittenGroup) -> Mark:
-        """Return a mark for the record `lsn`, which is on the disk; may be called on any thread.
+        """Return the position after the durable record `lsn`, from which a start can resume.
 
-        `before` is the value that `last_group` had when `lsn` was the last appended record, or an
-        earlier value.
+        This may be called on any thread. `before` is the value that `last_group` had when `lsn` was
+        the last appended record, or an earlier value.
         """
         last = self.last_group
         if last is None or last.lsn < lsn:
@@ -386,19 +388,20 @@ class Journal:
     def oldest_due(self) -> int | None:
         """Return the oldest segment if it should be dropped, otherwise None.
 
-        To drop it, append its live records again (`essential`), wait until they are durable, and
-        call `drop_oldest`.
+        To drop it, append again the records in it that are still needed (`essential`), wait until
+        they are durable, and call `drop_oldest`.
         """
         return self._usage.due(urgent=self.full, available=self.available)
 
     def can_compact(self, segment: int) -> bool:
-        """Whether the disk still has space for copies of the live records of a segment."""
+        """Whether the disk still has space for copies of the records that a segment must keep."""
         return self._usage.fits(segment, self.available)
 
     def rotate_if_due(self) -> None:
-        """Begin a new segment if the disk is full, and compacting the only one would free space.
+        """Begin a second segment if the disk is full, and compacting the first would free space.
 
-        The last segment is never dropped. Calls `snapshot`, as `append` does.
+        That is necessary because the last segment is never dropped. Calls `snapshot`, as `append`
+        does.
         """
         writer = self._running()
         under_way = writer.rotations != self._rotations
@@ -413,9 +416,10 @@ class Journal:
         self._running().queue.put(Probe())
 
     def lend_space(self) -> bool:
-        """Release a little of the reserve for another file; return whether that was done.
+        """Release a little of the reserved disk space for another file; return whether it was.
 
-        Blocks until the writer has done so, and must therefore not be called on the owner's thread.
+        Blocks until the writer has done so, and must therefore not be called on the thread that
+        appends.
         """
         if self._writer is None or self._thread is None or self._closed:
             return False
@@ -435,7 +439,7 @@ class Journal:
 
     @property
     def available(self) -> int:
-        """The bytes that essential records may take: the free space and the reserve."""
+        """The bytes that records appended as `essential` may take: free and reserved space."""
         return self._reserve.held + (max(0, self._writer.free) if self._writer else 0)
 
     def drop_oldest(self, segment: int) -> Future[None]:

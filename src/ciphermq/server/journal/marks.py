@@ -24,45 +24,47 @@ from ciphermq.server.journal.scan import SegmentScan
 from ciphermq.server.journal.segments import ClosedSegment, list_segments, segment_path
 
 CACHE: Final = "index"
-"""The subdirectory of the log for the pages and the checkpoint, which can be rebuilt from
-the log.
+"""The subdirectory of the log for the checkpoint and the pages of waiting batches, which can be
+rebuilt from the log.
 """
 CHECKPOINT: Final = "checkpoint"
-"""The name of the file in `CACHE` that holds a mark."""
+"""The name of the file in `CACHE` that holds the last checkpoint and its `Mark`."""
 _TAIL: Final = 1 * limits.MIB
-"""How many bytes before a mark are compared. This is enough to include a batch, whose id is
-unique.
+"""How many bytes of the log before a `Mark` are compared, to check that the log is the same. This
+is enough to include a batch, whose id is unique.
 """
 
 
 class WrittenGroup(NamedTuple):
-    """A group that is on the disk."""
+    """A group of records that were written and synced together."""
 
     segment: int
     start: int
     """The group's offset in the segment's file."""
     sequence: int
     lsn: int
-    """The lsn of the group's last record."""
+    """The number of the group's last record."""
 
 
 class StampedSegment(NamedTuple):
-    """A closed segment, with the inode, size and ctime of its file."""
+    """A segment that is no longer written, with the inode, size and ctime of its file."""
 
     segment: ClosedSegment
     stamp: tuple[int, ...]
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """A place in the log."""
+    """A position in the log, from which a start can resume without reading earlier records."""
 
     lsn: int
-    """The lsn of the last record before the mark."""
+    """The number of the last record before this position."""
     first: int
-    """The first segment that a start must read. It also contains records from before the mark."""
+    """The first segment that a start must read. It also contains records from before this
+    position.
+    """
     proof: WrittenGroup
-    """A group that ends with the record `lsn` or a later one. Finding it proves that the log
-    reaches the mark.
+    """A group of records that ends with the record `lsn` or a later one. Finding that group proves
+    that the log reaches this position.
     """
     tail: int
     """A checksum of the bytes before the end of `proof`. It is needed because a log that was
@@ -80,7 +82,7 @@ def make_mark(
     proof: WrittenGroup,
     closed: Iterable[ClosedSegment],
 ) -> Mark:
-    """Return a mark. Segments that are dropped meanwhile are left out."""
+    """Return the position after the record `lsn`, leaving out segments dropped meanwhile."""
     stamped = []
     for segment in closed:
         try:
@@ -101,7 +103,7 @@ def _checksum(files: Files, scan: SegmentScan, end: int) -> int:
 
 
 def misfit(files: Files, directory: Path, mark: Mark) -> str | None:
-    """Return why a mark doesn't fit the log; None if it does."""
+    """Return why a start can't resume from the position `mark` in this log, or None if it can."""
     known = {each.segment.segment: each.stamp for each in mark.closed}
     there = list_segments(files, directory)
     if not there or there != list(range(there[0], there[-1] + 1)):
@@ -130,7 +132,7 @@ def misfit(files: Files, directory: Path, mark: Mark) -> str | None:
 
 
 def beginnings(files: Files, directory: Path, lsn: int) -> list[int]:
-    """Return the lsn of each segment's first record, for the segments that begin by `lsn`.
+    """Return the number of each segment's first record, where that number is at most `lsn`.
 
     Only that one record is read from each segment, because there may be thousands of segments, and
     a group can have thousands of records.

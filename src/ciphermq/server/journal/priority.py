@@ -1,10 +1,11 @@
 """Lets the writer thread have the GIL while the event loop is busy.
 
 In CPython only the thread that holds the GIL runs Python code. The writer thread releases the GIL
-for each write and sync, and needs it again to confirm. A busy owner thread releases it only for
-the microseconds of its own system calls (each poll of its sockets), and takes it back before the
-writer has woken up. Each time, the writer's wait for the GIL (`sys.setswitchinterval`) starts
-again. Measured with an event loop that never slept, nothing was confirmed for seconds.
+for each write and sync, and needs it again to confirm. A busy event loop's thread (the journal's
+*owner*) releases the GIL only for the microseconds of its own system calls (each poll of its
+sockets), and takes it back before the writer has woken up. Each time, the writer's wait for the GIL
+(`sys.setswitchinterval`) starts again. Measured with an event loop that never slept, nothing was
+confirmed for seconds.
 
 So the owner releases the GIL on purpose. When the writer has been in a system call for longer
 than a write usually takes, the owner blocks for a moment to let it run. If the writer was still
@@ -20,22 +21,27 @@ from typing import Final
 from ciphermq._common import clock
 
 _YIELD_AFTER: Final = 0.000_5
-"""Seconds that the writer may spend in a system call before the owner yields to it."""
+"""Seconds that the writer may spend in a system call before the event loop yields to it."""
 _MOMENT: Final = 0.000_1
-"""Seconds that the owner waits for the writer. A sleeping thread wakes up in half that time."""
+"""Seconds that the event loop waits for the writer. A sleeping thread wakes up in half that
+time.
+"""
 _FIRST_PAUSE: Final = 0.001
 _LONGEST_PAUSE: Final = 0.016
-"""The longest pause in seconds before the owner yields again. The pause doubles after each failed
-attempt, so a slow disk costs the owner a few per cent of its time at most.
+"""The longest pause in seconds before the event loop yields to the writer thread again. The pause
+doubles after each failed attempt, so a slow disk costs the event loop a few per cent of its time at
+most.
 """
 
 
 class WriterPriority:
-    """Lets the writer thread get the GIL: the writer reports its state, the owner yields to it."""
+    """Lets the writer thread get the GIL: it reports its state, and the event loop yields."""
 
     def __init__(self) -> None:
         self.idle = True
-        """Whether the writer has nothing to do, so that the owner can skip `yield_to_writer`."""
+        """Whether the writer has nothing to do, so that the event loop can skip
+        `yield_to_writer`.
+        """
         self._call_began = math.inf
         self._progress = threading.Lock()
         self._progress.acquire()

@@ -1,9 +1,9 @@
 """Opens a log after a crash at any time.
 
-Only one group is written at a time, and everything before it was synced. So a crash can only tear
-the end of the log: the last group of the last segment, or a last segment that was just being
-created. Recovery cuts off such a torn end and reports it. Any other bad bytes were good once, and
-the disk or a person changed them. That is damage, and the start stops.
+Only one group of records is written at a time, and everything before it was synced. So a crash can
+only tear the end of the log: the last group of the last segment, or a last segment that was just
+being created. Recovery cuts off such a torn end and reports it. Any other bad bytes were good once,
+and the disk or a person changed them. That is damage, and the start stops.
 
 A new group or segment is begun only after the previous one was synced. So bad bytes are a torn end
 only if no good group follows them in the file and no segment follows the file. A torn group may
@@ -45,11 +45,11 @@ from ciphermq.server.journal.segments import (
 Replay = Callable[[int, int, bytes, Location | None], None]
 """Called with ``(lsn, kind, meta, location)`` of each record, in order."""
 Resume = Callable[[], Mark | None]
-"""Called before the replay. Returns a mark that fits the log, or None."""
+"""Called before the replay. Returns the position in this log from which to resume, or None."""
 
 
 class Cut(msgspec.Struct, frozen=True):
-    """A torn end that was cut off."""
+    """The end of a log that a crash left half written, and that recovery has cut off."""
 
     path: Path
     offset: int
@@ -67,12 +67,14 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     """Bytes of all segments."""
     seconds: float
     cut: Cut | None = None
-    """The torn end that was cut off, or None if the log ended cleanly."""
+    """The half-written end that was cut off, or None if the log ended cleanly."""
     since: int = 0
-    """The lsn of the mark from which the replay resumed, or 0 if all records were replayed."""
+    """The number of the record after which the replay resumed, or 0 if all records were
+    replayed.
+    """
     unchecked: bool = False
-    """Whether an older version was the last to write the log, so that no bounds show where the log
-    should begin.
+    """Whether an older version was the last to write the log, so that the file ``bounds`` doesn't
+    show where the log should begin.
     """
 
     def describe(self) -> str:
@@ -121,16 +123,16 @@ def recover(
     bounds: BoundsFile,
     reserve: Reserve,
 ) -> Recovered:
-    """Replay the log in `directory`, cut off its torn end, and make the rest durable.
+    """Replay the log in `directory`, cut off a half-written end, and make the rest durable.
 
-    If `resume` returns a mark, which must fit the log, only the records after it are replayed.
-    Raises `JournalDamaged`, and any exception of `replay` or the file system.
+    If `resume` returns a `Mark`, which must be a position in this log, only the records after it
+    are replayed. Raises `JournalDamaged`, and any exception of `replay` or the file system.
     """
     return _Recovery(files, directory, replay, usage, resume, bounds).run(reserve)
 
 
 class _Last:
-    """The last good group so far and its segment's header."""
+    """The last good group of records so far, and its segment's header."""
 
     def __init__(self, header: SegmentHeader, group: ScannedGroup) -> None:
         self.header = header
@@ -140,7 +142,8 @@ class _Last:
 class _Recovery:
     """One pass over the log.
 
-    Each group is replayed one step late, once it is known that the group won't be cut off.
+    A group of records is replayed only when the next group has been read, or the end has been
+    checked. Until then it might have to be cut off.
     """
 
     def __init__(
@@ -155,7 +158,7 @@ class _Recovery:
         self._bounds = bounds
         self._resume = resume
         self._since = 0
-        self._proven = 0  # the last record that the mark proves was on the disk
+        self._proven = 0  # the last record that `Mark.proof` shows was on the disk
         self._files = files
         self._directory = directory
         self._replay = replay
@@ -267,7 +270,7 @@ class _Recovery:
                 payloads += 1
                 payload_bytes += location.length
                 overhead += RECORD_SIZE + len(meta)
-                if lsn <= since:  # the mark's owner counts these with `count_live`
+                if lsn <= since:  # not replayed, so the caller counts these with `count_live`
                     self._usage.released(location)
             if lsn > since:
                 replay(lsn, kind, meta, location)
@@ -301,7 +304,7 @@ class _Recovery:
         segments = list_segments(files, self._directory)
         keep = last.group.segment if last else 0
         for segment in reversed(segments):
-            if segment > keep:  # the segment was just being created and has no group
+            if segment > keep:  # the segment was just being created and has no records
                 files.unlink(segment_path(self._directory, segment))
         files.sync_directory(self._directory)
         if last is None:

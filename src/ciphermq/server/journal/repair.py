@@ -12,7 +12,7 @@ segments can't be confused. A start that finds ``repaired-`` asks the operator t
 Files that held data are never deleted.
 
 If only something at the ends of the log is missing, the rest is a valid log. Then nothing is copied
-and only the bounds are changed, which works on a full disk too.
+and only the file ``bounds`` is changed, which works on a full disk too.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Repaired(msgspec.Struct, frozen=True):
 
 
 def check_repaired(files: Files, directory: Path) -> None:
-    """Raise `JournalDamaged` if a repair was interrupted after step 2 and must be finished."""
+    """Raise `JournalDamaged` if a repair was interrupted after its copy was complete."""
     if _unfinished(files, directory) is not None:
         raise JournalDamaged(
             f"{directory}: a repair of this journal was interrupted. Run `ciphermq journal repair "
@@ -164,7 +164,7 @@ def _clear(files: Files, work: Path) -> None:
 
 
 def _finish(files: Files, directory: Path, name: str) -> Path:
-    """Do steps 3 and 4, which can both be repeated."""
+    """Move the old segments aside and the new ones into place. This can safely be repeated."""
     done = directory / name
     first = int(name.rpartition("-")[2], 16)
     aside = directory / f"damaged-{first:012x}"
@@ -185,7 +185,7 @@ def _finish(files: Files, directory: Path, name: str) -> Path:
 
 
 class _Salvage:
-    """Step 1: writes a new segment for each old one that contains any good records."""
+    """Writes a new segment for each old one that contains any good records."""
 
     def __init__(self, files: Files, directory: Path, work: Path, first: int) -> None:
         self.records = 0

@@ -26,8 +26,8 @@ _LOAN_BYTES: Final = 256 * limits.KIB
 (SQLite's shared memory and write-ahead log, the audit trail), or for a key record.
 """
 _LENT_FRACTION: Final = 8
-"""Key records may borrow at most an eighth of the reserve, so that the rest can hold the copies of
-a segment.
+"""On a full disk, the catalog may borrow at most an eighth of the reserve for key records, so that
+the rest can hold the copies that compacting a segment makes.
 """
 _PAGE: Final = 4 * limits.KIB
 
@@ -106,7 +106,7 @@ class Reserve:
         return True
 
     def lend(self) -> bool:
-        """Release a little for the catalog; return False if the catalog has had its share."""
+        """Release a little disk space for the catalog; return False if it has had its share."""
         if self._lent * _LENT_FRACTION >= self.size:
             return False
         self._lent += _LOAN_BYTES
@@ -138,7 +138,7 @@ class Reserve:
 
 @contextlib.contextmanager
 def free_space_for_start(files: Files, directory: Path) -> Iterator[None]:
-    """Release a little of the reserve of the log in `directory` if its disk is full.
+    """If the disk is full, release a little of the space that the log in `directory` reserves.
 
     The journal takes back the unused part when it is opened. If the block fails, this function
     takes it back instead. Otherwise a service manager that keeps repeating a failed start would use

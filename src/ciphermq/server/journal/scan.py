@@ -1,4 +1,4 @@
-"""Reads a log's groups in order, without their payloads, and finds groups after bad bytes."""
+"""Reads a log's groups of records in order, without payloads, and continues after bad bytes."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from ciphermq.server.journal.format import (
 from ciphermq.server.journal.segments import list_segments, segment_path
 
 _WINDOW: Final = 1 * limits.MIB
-"""Bytes read at once where groups are small. Reading their payloads too costs less than making more
-calls.
+"""Bytes read at once where the groups of records are small. Reading their payloads too costs less
+than making more calls.
 """
 _HEADER_WINDOW: Final = 16 * limits.KIB
-"""Bytes read at once after a payload was skipped. This covers a group's header and usually its
-whole index.
+"""Bytes read at once after a payload was skipped. This covers the header of the next group of
+records, and usually the group's whole index.
 """
 _NEAR: Final = 64 * limits.KIB
 """If the next read begins less than this far after the buffer's end, it counts as sequential, not
@@ -39,7 +39,7 @@ as a skip.
 
 
 class ScannedGroup(NamedTuple):
-    """A group with checked records. Its payloads are not checked."""
+    """A group of records that were written together. The records are checked, the payloads not."""
 
     segment: int
     start: int
@@ -58,7 +58,8 @@ class Gap(NamedTuple):
     reason: str
     followed: bool
     """Whether the log continues with data that could only be written after this place was synced.
-    If so, the gap is damage. Otherwise it is the torn end of the log.
+    If so, the gap is damage. Otherwise it is the end of the log, which a crash has left half
+    written.
     """
 
 
@@ -112,8 +113,8 @@ class SegmentScan:
     def find_group(self, after: int) -> int | None:
         """Return the offset of the next good group header after `after`, or None.
 
-        The marker is secret, so a match can only be a group that the journal wrote, whatever the
-        payloads contain.
+        Each group begins with the segment's secret marker, so a match can only be a group that the
+        journal wrote, whatever the payloads contain.
         """
         marker = self.header.marker
         at = after + 1
@@ -151,7 +152,7 @@ def walk(
     shrinking: bool = False,
     first: int = 0,
 ) -> Iterator[tuple[SegmentScan, ScannedGroup]]:
-    """Iterate over all good groups of the log, in order, with their open segments.
+    """Iterate over the log's good groups of records, in order, with their open segments.
 
     `on_gap` is called with each bad place, and may end the iteration by raising. Pass `shrinking`
     if a broker may be using the log and dropping its oldest segments. Segments before `first` are
@@ -177,7 +178,7 @@ def walk(
 
 
 class _Order:
-    """The segment, sequence and lsn of the last group, to detect gaps."""
+    """The segment, sequence number and last record of the last group read, to detect gaps."""
 
     def __init__(self, on_gap: Callable[[Gap], None]) -> None:
         self.segment: int | None = None
@@ -195,8 +196,8 @@ def _header(scan: SegmentScan, state: _Order, *, last: bool) -> bool:
     try:
         scan.read_header()
     except BadBytes as bad:
-        # A header is synced before any group is written. So a bad header can only be a torn write
-        # if the file has no groups.
+        # A header is synced before any group is written. So a bad header can be an interrupted
+        # write only if the file has no groups.
         followed = not last or scan.size > BLOCK_SIZE
         try:
             scan.read_header(spare=True)

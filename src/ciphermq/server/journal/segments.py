@@ -1,4 +1,4 @@
-"""Segment files: their names, writing, reading, and how much of each is live."""
+"""Segment files: their names, writing, reading, and how much of each is still needed (live)."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ _OPEN_READERS: Final = 64
 """How many segments are kept open for reading. That is far below any descriptor limit, and most
 reads are in the oldest segments and the last one."""
 _COPY_OVERHEAD: Final = 48
-"""The extra bytes that compaction appends for each record, beyond its live bytes: 32 for the
-batch's dedup entry, and the longer meta of a copy.
+"""The extra bytes that compaction appends for each record, beyond the record's own size: 32 for the
+batch's deduplication entry, and the rest for the longer metadata of a copy.
 """
 _LEAST_GAIN: Final = 64
 """On a full disk, compaction begins when it would free at least a 64th of a segment's size, which
 is 1 MiB by default.
 """
 _MAX_COPY_RATIO: Final = 16
-"""While less than a whole segment's size is dead, compaction processes at most this many bytes for
-each byte that it frees.
+"""While compaction would free less than a whole segment's size, it processes at most this many
+bytes for each byte that it frees.
 """
 
 
@@ -76,7 +76,9 @@ class ActiveSegment:
         self.fd = fd
         self.header = header
         self.end = end
-        """The offset after the segment's last good group. Any bytes beyond it are invalid."""
+        """The offset after the segment's last good group of records. Any bytes beyond it are
+        invalid.
+        """
         self._written = 0
         self.uncached = 0
         """The offset up to which the kernel was asked to drop its cached copy."""
@@ -87,12 +89,12 @@ class ActiveSegment:
         self._files.uncache(self.fd, self.uncached)
 
     def write(self, buffers: Sequence[Buffer], size: int) -> None:
-        """Append a group of `size` bytes. After an ``OSError``, call `cut` or stop writing."""
+        """Append a group of records, `size` bytes. After an ``OSError``, call `cut` or stop."""
         write_all(self._files, self.fd, buffers, self.end)
         self._written = size
 
     def sync(self) -> None:
-        """Make the written group durable and part of the segment."""
+        """Make the records that `write` has appended durable and part of the segment."""
         self._files.sync(self.fd)
         self.end += self._written
         self._written = 0
@@ -100,8 +102,8 @@ class ActiveSegment:
     def cut(self) -> None:
         """Remove the bytes of a failed write, durably.
 
-        Without the sync, a crash could leave the torn bytes in front of a later segment, which
-        recovery would report as damage.
+        Without the sync, a crash could leave the half-written bytes in front of a later segment,
+        which recovery would report as damage.
         """
         self._files.truncate(self.fd, self.end)
         self._files.sync(self.fd)
@@ -113,9 +115,10 @@ class ActiveSegment:
 def create_segment(
     files: Files, directory: Path, segment: int, first_sequence: int
 ) -> ActiveSegment:
-    """Create a segment; its header and name are durable before any group is written to it.
+    """Create a segment; its header and name are durable before any record is written to it.
 
-    Recovery relies on this: if a file with groups has a bad header, it is damaged, not torn.
+    Recovery relies on this: if a file with records has a bad header, the cause is damage, and not a
+    crash during the write.
     """
     path = segment_path(directory, segment)
     header = new_header(segment, first_sequence)
@@ -237,7 +240,7 @@ class Readers:
 
 
 class Written(msgspec.Struct, frozen=True):
-    """What a group adds to its segment, in bytes unless stated otherwise."""
+    """What a group of records adds to its segment, in bytes unless stated otherwise."""
 
     size: int
     """The size of the whole group."""
@@ -247,7 +250,7 @@ class Written(msgspec.Struct, frozen=True):
     """The number of records with a payload."""
     payload_bytes: int
     overhead: int
-    """The size of the headers and metas of the records with a payload."""
+    """The size of the headers and metadata of the records with a payload."""
     carried: int = 0
     """The size of the records without a payload that compaction wrote, and would have to write
     again.
@@ -272,14 +275,14 @@ class _Segment:
         self.size = BLOCK_SIZE
         self.fixed = BLOCK_SIZE  # header and snapshot
         self.records = 0  # number of records written with a payload
-        self.overhead = 0  # headers and metas of these records
+        self.overhead = 0  # headers and metadata of these records
         self.live_records = 0
         self.live_bytes = 0  # payloads only
         self.carried = 0  # see `Written`; only what was written since the start
 
     @property
     def live(self) -> int:
-        """The bytes of live payloads, with their headers and metas."""
+        """The bytes of the payloads that are still needed, with their headers and metadata."""
         if not self.records:
             return 0
         return self.live_bytes + self.overhead * self.live_records // self.records
@@ -290,7 +293,7 @@ class _Segment:
         return self.size - self.fixed - self.live - self.carried - self.records * _COPY_OVERHEAD
 
     def fits(self, available: int, *, begun: bool = False) -> bool:
-        """Whether the live records can be copied into `available` bytes, leaving some for acks.
+        """Whether the needed records can be copied into `available` bytes, leaving some for acks.
 
         Beginning a compaction needs a larger margin than continuing one (`begun`), because a paused
         compaction leaves copies that have freed nothing yet.
@@ -313,9 +316,9 @@ class _Segment:
 
 
 class SegmentUsage:
-    """Counts how much of each segment is live. May be called on any thread.
+    """Counts how much of each segment is still needed (live). May be called on any thread.
 
-    Records are live while their payload is not released; their headers and metas count with the
+    Records are live while their payload is not released; their headers and metadata count with the
     payload. Acks and similar records are needed only as long as the records that they refer to.
     Segment headers and snapshots count as neither live nor dead: every segment has them, so
     dropping one frees no space in the end.
@@ -342,7 +345,7 @@ class SegmentUsage:
             self._all.add(info, 1)
 
     def restored(self, known: ClosedSegment) -> None:
-        """Add a segment that a mark describes, without reading it."""
+        """Add a segment without reading it, from the description in a checkpoint's `Mark`."""
         self.added(known.segment)
         with self._lock:
             for info in (self._segments[known.segment], self._all):
@@ -361,7 +364,7 @@ class SegmentUsage:
             ]
 
     def changed(self, segment: int, records: int, size: int) -> None:
-        """Count `records` payloads of a segment as live or, if negative, as no longer live."""
+        """Count `records` payloads of a segment as needed or, if negative, as no longer needed."""
         with self._lock:
             info = self._segments.get(segment)
             if info is not None:
@@ -373,7 +376,7 @@ class SegmentUsage:
                 self._early[segment] = (before[0] + records, before[1] + size)
 
     def wrote(self, segment: int, group: Written) -> None:
-        """Add a group to the segment."""
+        """Count a group of records that was written to the segment."""
         with self._lock:
             for info in (self._segments[segment], self._all):
                 info.size += group.size
@@ -385,7 +388,7 @@ class SegmentUsage:
                 info.carried += group.carried
 
     def released(self, location: Location) -> None:
-        """Count a payload as no longer live."""
+        """Count a payload as no longer needed."""
         self.changed(location.segment, -1, -location.length)
 
     def dropped(self, segment: int) -> None:
@@ -401,7 +404,8 @@ class SegmentUsage:
     def due(self, *, urgent: bool, available: int = sys.maxsize) -> int | None:
         """Return the oldest segment if it should be compacted now.
 
-        `available` is the space that copies may take. If they fit, the segment is due when
+        A record is *live* while its payload is needed, and *dead* otherwise. `available` is the
+        space that copies of live records may take. If they fit, the segment is due when
 
         - more than half of the log is dead, and the dead part is as large as two segments. Without
           that minimum, a log of records without payloads could be compacted endlessly: they are
@@ -449,6 +453,6 @@ class SegmentUsage:
             return self._segments[segment].fits(available, begun=True)
 
     def totals(self) -> tuple[int, int, int]:
-        """Return the number of segments, the bytes of all files, and the live bytes."""
+        """Return the number of segments, the bytes of all files, and the bytes still needed."""
         with self._lock:
             return len(self._segments), self._all.size, self._all.live

@@ -27,7 +27,7 @@ class Problem(msgspec.Struct, frozen=True):
     """Bytes that are lost, as far as is known."""
     reason: str
     lsn: int = 0
-    """The lsn of the record whose payload is damaged, or 0 if the damage is elsewhere."""
+    """The number of the record whose payload is damaged, or 0 if the damage is elsewhere."""
 
     def describe(self) -> str:
         """Describe the problem in one line."""
@@ -47,8 +47,8 @@ class JournalCheck(msgspec.Struct, frozen=True):
     problems: list[Problem]
     """The damaged places. Empty if the log is undamaged."""
     torn: Problem | None
-    """The torn end, if there is one after a crash or while a broker writes. This is not damage: the
-    next start cuts it off.
+    """The half-written end of the log, if there is one after a crash or while a broker writes. This
+    is not damage: the next start cuts it off.
     """
 
 
@@ -136,7 +136,7 @@ def stats(directory: Path, *, files: Files | None = None) -> list[SegmentStats]:
 
 
 def has_log(files: Files, directory: Path) -> bool:
-    """Whether a directory contains segments, or bounds that say it should."""
+    """Whether a directory contains segments, or a ``bounds`` file that says it should."""
     try:
         if list_segments(files, directory):
             return True

@@ -51,11 +51,12 @@ from ciphermq.server.journal.segments import (
 )
 
 ENTRY_OVERHEAD: Final = RECORD_SIZE + GROUP_SIZE
-"""Bytes that a record takes beside its meta and payload if it is alone in its group."""
+"""Bytes that a record takes beside its metadata and payload if it is written on its own."""
 _MAX_GROUP_RECORDS: Final = 1 << 16
 _CHECK_EVERY: Final = 1.0
 """Seconds between checks whether the last segment's file was deleted, and between attempts to
-allocate the reserve again."""
+allocate the reserved disk space again.
+"""
 _UNCACHE_EVERY: Final = 512 * limits.KIB
 _SYNC_SAMPLES: Final = 4096
 _SYNC_CLASSES: Final = (
@@ -88,7 +89,7 @@ class Probe:
 
 
 class Lend:
-    """A command for the writer: release a little of the reserve for the catalog."""
+    """A command for the writer: release a little of the reserved disk space for the catalog."""
 
     def __init__(self) -> None:
         self.done: Future[bool] = threads.Future()
@@ -136,11 +137,11 @@ class JournalWriter:
         since.
         """
         self.resumed = (0, 0)
-        """Two lsns that the owner sets in `Journal.resume`: the last record whose refusal has been
+        """Two record numbers that `Journal.resume` sets: the last record whose refusal has been
         reported to its sender, and the first record appended after that.
         """
         self.last = last
-        """The last group on the disk. The owner may read it at any time."""
+        """The last group of records on the disk. Other threads may read this at any time."""
         self.groups = 0
         self.sync_seconds: deque[float] = deque(maxlen=_SYNC_SAMPLES)
         self.sync_times = Histogram(_SYNC_CLASSES)
@@ -167,7 +168,7 @@ class JournalWriter:
         self._next_remake = 0.0
 
     def open(self) -> None:
-        """Record the bounds of the log as recovery has left it, and allocate the reserve."""
+        """Record where the recovered log begins and ends, and allocate the reserved disk space."""
         self._record_end()
         self._probe()
 
@@ -346,7 +347,7 @@ class JournalWriter:
     # --- bounds -------------------------------------------------------------------------------
 
     def _record_end(self, *, closed: bool = False) -> None:
-        """Record that the log reaches the last group, which is synced."""
+        """Record in the file ``bounds`` that the log reaches the last synced group of records."""
         bounds, tail = Bounds(self._bounds.journal, closed=closed), self._tail
         if tail is not None:
             bounds = bounds._replace(
@@ -370,7 +371,7 @@ class JournalWriter:
     # --- when the disk is full ----------------------------------------------------------------
 
     def _probe(self) -> None:
-        """Regrow the reserve as far as it fits, and note the free space."""
+        """Regrow the file of reserved disk space as far as it fits, and note the free space."""
         if self._tail is not None and not self._files.linked(self._tail.fd):
             raise _deleted(self._tail.path)
         if (oldest := self._usage.oldest()) is not None:
@@ -476,7 +477,7 @@ class JournalWriter:
 
 
 def _size(entry: JournalEntry) -> int:
-    """Return the bytes that a record takes in the log if it is alone in its group."""
+    """Return the bytes that a record takes in the log if it is written on its own."""
     payload = entry.payload
     return ENTRY_OVERHEAD + len(entry.meta) + (0 if payload is None else len(payload))
 

@@ -1,1 +1,1 @@
-"""The views of the operators' page."""
+"""The views of the operators' web page."""

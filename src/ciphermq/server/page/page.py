@@ -1,4 +1,4 @@
-"""The operators' page of the broker: the list of its views, and the overview."""
+"""The operators' web page of the broker: the list of its views, and the overview."""
 
 from __future__ import annotations
 

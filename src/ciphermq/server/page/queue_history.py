@@ -62,7 +62,7 @@ class QueueHistory:
             del self._opened[next(iter(self._opened))]
 
     async def sample(self) -> None:
-        """Sample the queues for the next step, and forget deleted queues."""
+        """Take the next sample of each queue, and forget deleted queues."""
         step = self._step + 1
         kept: dict[str, array[int]] = {}
         max_samples = max(2, MAX_SAMPLES // max(1, self._busy))

@@ -103,7 +103,8 @@ class QueueViews:
         part = query.get("filter", "")
         found = await find_queues(self._engine, part, dead=False)
         note = ""
-        # Receipt queues are folded into one line, unless the filter seems to ask for them.
+        # The services' internal receipt queues are summed up in one line, unless the filter seems
+        # to ask for them.
         if "/" not in part and "receipts" not in part:
             note = _receipts_line(await matching(found, _is_folded))
             found = await matching(found, lambda info: not _is_folded(info))
@@ -175,7 +176,7 @@ class QueueViews:
         ]
 
     def _batches(self, name: str, total: int, query: Mapping[str, str]) -> Table:
-        """Return a page of a queue's batches, the oldest first."""
+        """Return one page of the table of a queue's batches, the oldest first."""
         page = page_number(query, "batches", total, HTTP_FIRST)
         columns = [
             Column("batch"),
@@ -205,7 +206,7 @@ class QueueViews:
                 why = each.dead
                 row += [why.queue, why.reason, why.detail, why.at_ms] if why else [None] * 4
             rows.append(row)
-        # A cluster's batches are in RabbitMQ.
+        # A cluster's waiting batches are in RabbitMQ, where this page can't list them.
         elsewhere = f"`ciphermq peek {shlex.quote(name)} --all` lists them."
         return Table(
             "The oldest batches",
@@ -250,19 +251,19 @@ class QueueViews:
     # --- actions ------------------------------------------------------------------------------
 
     async def redrive(self, client: str, name: str) -> str:
-        """Put a queue's dead letters back, in the name of the administrator `client`."""
+        """Put a queue's dead letters back, on behalf of the administrator `client`."""
         command = Redrive(request=0, queue=name)
         work = messages.redrive(self._context, client, command)
         return f"{_in_words(await self._recorded(client, command, work))} of {name} put back."
 
     async def purge(self, client: str, name: str) -> str:
-        """Delete a queue's waiting messages, in the name of the administrator `client`."""
+        """Delete a queue's waiting messages, on behalf of the administrator `client`."""
         command = Purge(request=0, queue=name)
         work = messages.purge(self._context, client, command)
         return f"{_in_words(await self._recorded(client, command, work))} of {name} deleted."
 
     async def set_paused(self, client: str, name: str, *, paused: bool) -> str:
-        """Pause or resume a queue, in the name of the administrator `client`."""
+        """Pause or resume a queue, on behalf of the administrator `client`."""
         command = Pause(request=0, queue=name, paused=paused)
         await self._recorded(client, command, topology.pause(self._context, client, command))
         return f"{name} is paused." if paused else f"{name} delivers again."

@@ -1,4 +1,4 @@
-"""Reads many queues or bindings in slices, so that the event loop handles messages in between."""
+"""Reads many queues or bindings a few at a time, so that the event loop isn't blocked."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def matching(items: Iterable[_T], wanted: Callable[[_T], object]) -> list[
 async def find_queues(engine: Engine, part: str = "", *, dead: bool) -> list[QueueInfo]:
     """Return the dead-letter queues, or all others, whose names contain `part`.
 
-    Payload queues are left out, because no consumer waits for their chunks.
+    The queues of large payloads are left out, because no consumer waits for their chunks.
     """
     return [
         info

@@ -15,7 +15,7 @@ from ciphermq.errors import AccessRefused, CertificateError, ReceiverFault, Refu
 
 
 def why_only_renewal(verifier: ChainVerifier, der: bytes, now_ms: int) -> Refused | None:
-    """Return why the peer with this certificate may only renew; None if it may do everything.
+    """Return why a peer may only renew its certificate, or None if it may do everything.
 
     TLS has already verified everything about the certificate except its dates. Raises
     `CertificateError` if the peer may not even renew.

@@ -1,4 +1,4 @@
-"""Stores renewal requests until the CA fetches them, and its answers until their holders do."""
+"""Stores certificate renewal requests for the CA, and its answers for those who asked."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from ciphermq.server.catalog.interface import Catalog
 
 _PAGE: Final = 100
 _REWRITE_MS: Final = 600_000
-"""A stored request is replaced only by a request that was made this much later. That limits writes:
-each one is synced, and a holder may have many processes that all ask.
+"""A stored renewal request is replaced only by a request that was made this much later. That limits
+writes: each one is synced, and a certificate's holder may have many processes that all ask.
 """
 _MAX_REFUSAL: Final = 500
 
@@ -34,7 +34,10 @@ _log = get_logger("server")
 
 
 class RenewalDesk:
-    """Stores requests and answers in the catalog. Methods raise `CatalogError` if it fails."""
+    """Stores renewal requests and the CA's answers in the catalog.
+
+    Methods raise `CatalogError` if the catalog fails.
+    """
 
     def __init__(
         self,
@@ -99,7 +102,7 @@ class RenewalDesk:
     # --- for the CA -----------------------------------------------------------------------------
 
     async def waiting(self, after: str) -> RenewalPage:
-        """Return the page of valid requests and stored answers that follows the holder `after`."""
+        """Return a page of valid requests and stored answers, of the holders after `after`."""
         rows, found = await self._catalog.renewals.rows(after, _PAGE), []
         for row in rows:
             with suppress(CertificateError):
@@ -133,7 +136,7 @@ class RenewalDesk:
     # --- for monitoring -------------------------------------------------------------------------
 
     async def published(self) -> list[x509.Certificate]:
-        """Return the certificates of all answers."""
+        """Return the certificates in all stored answers of the CA."""
         found: list[x509.Certificate] = []
         after = ""
         while rows := await self._catalog.renewals.rows(after, _PAGE):

@@ -35,7 +35,7 @@ _log = get_logger("server")
 
 
 class OwnCertificate:
-    """Asks for the next certificate when it is due, and puts it into use."""
+    """Asks for the server's next certificate when renewal is due, and puts it into use."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class OwnCertificate:
         self._now_ms = now_ms
         self._checking = asyncio.Lock()
         self.fault: str | None = None
-        """Why the certificate is due and not renewed, if the cause is known."""
+        """Why the certificate is not renewed although renewal is due, if the cause is known."""
 
     async def watch(self) -> None:
         """Check regularly, until cancelled."""
@@ -69,7 +69,7 @@ class OwnCertificate:
                 await asyncio.sleep(SERVER_RENEWAL_POLL)
 
     async def check(self, holder: str | None = None) -> None:
-        """If the certificate is due, request a renewal or install the CA's answer.
+        """If the certificate's renewal is due, request it or install the CA's answer.
 
         Failures are logged.
 
@@ -111,7 +111,7 @@ class OwnCertificate:
         return renewal_request.make(signer, [state.certificate], self._now_ms())
 
     def _store(self, new: x509.Certificate) -> None:
-        """Write the new certificate to `cert_path` if possible, or else to the spare file.
+        """Write the new certificate to `cert_path` if possible, or else to the file `spare`.
 
         `cert_path` is preferred, because backups and older releases read only that file.
         """

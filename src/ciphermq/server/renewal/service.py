@@ -84,7 +84,7 @@ class RenewalService:
             RenewalSession(self, connection, client, why, is_agent=is_agent and not ended)
 
     async def close(self) -> None:
-        """End all sessions that only renew."""
+        """End the sessions of all peers that may only renew certificates."""
         tasks = [session.end(Unavailable("the broker is stopping")) for session in [*self.sessions]]
         await asyncio.gather(*filter(None, tasks), return_exceptions=True)
 

@@ -56,7 +56,7 @@ async def check_access(context: ServerContext, client: str, frame: CheckAccess) 
 async def _decide(
     context: ServerContext, client: str, action: str, wanted: ObjectPattern
 ) -> Decision:
-    """Return the decision for the first needed action that is refused, or else for the first."""
+    """Decide each `Action` that `action` needs; return the first refusal or first decision."""
     try:
         needed, resource = await _actions_and_resource(context, client, action, wanted)
     except AccessRefused as error:

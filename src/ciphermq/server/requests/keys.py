@@ -26,7 +26,7 @@ from ciphermq.server.context import ServerContext
 
 
 async def key_put(context: ServerContext, client: str, frame: KeyPut) -> None:
-    """Register the client's own key, or the record of a group that it owns."""
+    """Register the client's own key record, or the record of a group that it owns."""
     if frame.group:
         owner = group_owner(frame.group) or ""
         resource = Resource(ResourceKind.GROUP, frame.group, owner)
@@ -69,7 +69,7 @@ async def crl_put(context: ServerContext, client: str, frame: CrlPut) -> bool:
 
 
 async def renewal_ask(context: ServerContext, client: str, frame: RenewalAsk) -> RenewalAnswer:
-    """Store the client's request for the CA, and return any renewed certificates."""
+    """Store the client's renewal request for the CA, and return any renewed certificates."""
     context.access.require(client, Action.RENEW, Resource(ResourceKind.CLIENT, client, client))
     return await context.renewals.ask(client, frame.signed)
 
@@ -77,5 +77,5 @@ async def renewal_ask(context: ServerContext, client: str, frame: RenewalAsk) ->
 async def renewals_of_the_ca(
     context: ServerContext, client: str, frame: RenewalList | RenewalPut
 ) -> None:
-    """Refuse a request that only the CA's command may send, in its `RenewalSession`."""
+    """Refuse a request that only the CA's renewal command may send, in a `RenewalSession`."""
     context.access.require(client, Action.RENEW, Resource(ResourceKind.ALL_CERTIFICATES))

@@ -121,7 +121,8 @@ async def list_rows(context: ServerContext, client: str, frame: List) -> list[Ro
 
 
 async def _add_ages(context: ServerContext, frame: List, rows: list[Row]) -> None:
-    # Skip the age for an exact query: receivers ask often, and it takes a pass over all deliveries.
+    # Leave out the oldest message's age if the request names one queue exactly. Receivers send such
+    # requests often, and finding the age takes a pass over all deliveries.
     if not frame.exact:
         for row in rows:
             row["oldest_message_ms"] = context.engine.oldest_message_ms(row["name"])

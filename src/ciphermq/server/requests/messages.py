@@ -45,7 +45,7 @@ async def peek(context: ServerContext, client: str, frame: Peek) -> list[Row]:
     if min(offset, skipped, pos) < 0 or offset > sys.maxsize:
         raise BadRequest(f"can't peek from {frame.start}: a number is out of range")
     found = await context.engine.peek(frame.queue, batches=frame.batches, offset=offset, pos=pos)
-    if found and found[0].pos != pos:  # the partly listed batch has left the queue
+    if found and found[0].pos != pos:  # the batch that the last request listed in part has left
         skipped = 0
     return [
         _peeked(part) if frame.start is None else {**_peeked(part), "next": after}

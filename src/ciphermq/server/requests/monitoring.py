@@ -1,4 +1,4 @@
-"""Requests for the status, the operators' page, traces and the audit trail's head."""
+"""Requests for the status, the operators' web page, traces and the newest audit entry."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def status(context: ServerContext, client: str, frame: Status) -> dict[str
 
 
 async def page(context: ServerContext, client: str, frame: Page) -> Row:
-    """Return a login for the operators' page, for this administrator."""
+    """Return a login for the operators' web page, for this administrator."""
     context.access.require(client, Action.SEE, BROKER)
     return context.page_login(client)
 

@@ -31,7 +31,8 @@ from ciphermq.server.context import ServerContext, exchange_resource
 async def declare(context: ServerContext, client: str, frame: Declare) -> str | None:
     """Create a queue or an exchange, which the client will own.
 
-    If the client can reuse a returned reply queue instead, that queue's name is returned.
+    If the client can instead reuse a reply queue that it has handed back, that queue's name is
+    returned.
     """
     if (frame.queue is None) == (frame.exchange is None):
         raise BadRequest("a declaration must name one queue or one exchange")
@@ -109,8 +110,8 @@ def _check_dead_letters(context: ServerContext, client: str, spec: QueueSpec) ->
         context.access.require(client, Action.PUBLISH, context.exchange(name))
         return
     if not spec.dead_letter_key:
-        # Without a fixed key, each dead letter's own routing key would select its queue, and
-        # senders choose that key.
+        # Without a fixed `dead_letter_key`, each dead letter's own routing key would select its
+        # queue, and senders choose that key.
         raise AccessRefused(
             f"queue {spec.name!r} can't have its dead letters go through the default exchange, "
             "which is closed here, without a dead_letter_key that names their queue"
@@ -206,8 +207,8 @@ async def delete(context: ServerContext, client: str, frame: Delete) -> int:
                 raise NotFound(f"{client!r} has no reply queue {frame.queue!r}")
             context.reply_queues.keep(frame.queue)
             return 0
-        # Delete a group's record before its queue. If the broker stops in between, the queue still
-        # exists, so the client can repeat the request.
+        # Delete a group's key record before its queue. If the broker stops in between, the queue
+        # still exists, so the client can repeat the request.
         if not (frame.if_empty or frame.if_unused):
             await context.keys.delete_group(frame.queue)
         lost = await context.engine.delete_queue(
@@ -234,7 +235,7 @@ async def bind(context: ServerContext, client: str, frame: Bind) -> None:
 
 async def unbind(context: ServerContext, client: str, frame: Unbind) -> None:
     """Remove a binding."""
-    # The right to the queue is enough: a client that lost its right to the exchange may still stop
-    # messages to its queue.
+    # Unbinding needs only the right to the queue, so that a client that has lost its right to the
+    # exchange can still stop the exchange's messages to its queue.
     context.access.require(client, Action.BIND, context.queue(frame.queue))
     await context.engine.unbind(Binding(frame.exchange, frame.queue, frame.routing_key))

@@ -31,7 +31,7 @@ _MANAGEMENT_PORTS: Final = (15671, 15672)
 
 
 def ineffective_settings(settings: ServerSettings, environment: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each such setting or environment variable, with the remedy."""
+    """Yield a warning for each ineffective setting or environment variable, with the remedy."""
     yield from _access(settings.access)
     yield from _listeners(settings)
     yield from _engine(settings.engine, has_database=settings.database is not None)

@@ -89,7 +89,7 @@ def has_section(path: Path, name: str) -> bool:
 
 
 def _convert_v1_file(values: dict[str, Any], path: Path) -> tuple[str, ...]:
-    """Convert `values` if they are from a 1.x file; return a warning for each one left out."""
+    """Convert `values` if they are from a 1.x file; return a warning for each ignored setting."""
     server = values.get("server")
     if isinstance(values.get(V1_MARK), str) or (isinstance(server, dict) and server.get(V1_MARK)):
         needed_by = f"{path}: {V1_MARK}, the mark of a configuration of 1.x,"

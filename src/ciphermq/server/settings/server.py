@@ -429,5 +429,5 @@ def sections() -> dict[str, type[Section]]:
 
 
 def optional_sections() -> set[str]:
-    """Return the sections that may be absent, and whose presence has a meaning."""
+    """Return the sections that may be absent, and whose mere presence turns something on."""
     return {name for name, field in ServerSettings.model_fields.items() if field.default is None}

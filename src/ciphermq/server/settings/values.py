@@ -138,7 +138,7 @@ class WithUnit:
 MillisecondsValue = Annotated[float, BeforeValidator(WithUnit(parse_duration, "ms"))]
 SecondsValue = Annotated[float, BeforeValidator(WithUnit(parse_duration, "s"))]
 DaysValue = Annotated[float, BeforeValidator(WithUnit(parse_duration, "d"))]
-"""Durations: a number in that unit, or text such as ``"1h30m"``."""
+"""Durations: a number in the unit that the type is named after, or text such as ``"1h30m"``."""
 
 MebibytesValue = Annotated[float, BeforeValidator(WithUnit(parse_size, "MiB"))]
 """A size: a number of MiB, or text such as ``"2GB"``."""

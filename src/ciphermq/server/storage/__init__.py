@@ -3,7 +3,7 @@
 marker       the file that names a broker's journal and catalog, and where its copies are
 inspection   compares the markers with the parts on the disk
 acceptance   lets an operator accept a loss of data
-names        the list of names and owners that a broker awaits after such a loss
+names        the queues and exchanges that stay reserved for their owners after such a loss
 presence     the lock that shows whether a server runs
 move_note    the progress of a move to another engine
 """

@@ -42,9 +42,10 @@ def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
 
 
 def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
-    """Record the remaining parts as the broker's state; return a sentence for each change.
+    """Accept the losses in `found`, so that the broker starts; describe each change.
 
-    A catalog that can't be read or decrypted is set aside. The call can be repeated after a crash.
+    The marker file then names the journal and catalog that are left. A catalog that can't be read
+    or decrypted is moved into a directory of its own. The call can be repeated after a crash.
     """
     parts, done = {loss.part for loss in found.losses}, []
     catalog = found.catalog.name if found.catalog else ""
@@ -52,7 +53,7 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
         done.append(f"the old catalog is in {_set_aside(storage.catalog)}")
         catalog = ""
     elif found.unchecked is not None or storage.settings is None:
-        # If the catalog could not be checked, keep expecting the one that the marker names.
+        # If the catalog could not be checked, keep expecting the one that the marker file names.
         former = next((each.catalog for each in found.markers.values()), "")
         catalog = former if found.unchecked or former.startswith(POSTGRES) else catalog
     key = storage.settings.storage.at_rest_key_path if storage.settings else None
@@ -91,7 +92,7 @@ def start_empty(storage: BrokerStorage) -> NameList:
     """Let the next start make a new journal and catalog in an empty data directory.
 
     Returns:
-        The names that the broker will await.
+        The lost inboxes, queues and exchanges, whose names stay reserved for their owners.
 
     Raises:
         UsageError: The directory has data, or its configuration is not known.
@@ -107,7 +108,8 @@ def start_empty(storage: BrokerStorage) -> NameList:
     _check_stopped(storage)
     copies = modification_times(outer_paths(storage.settings, storage.config))
     marker = Marker(directory=str(storage.directory), accepted=True, copies=copies)
-    # Do this first, because the broker can start as soon as the marker is written.
+    # Write the list of reserved names first, because the broker can start as soon as the marker
+    # file is written.
     names = _begin_recovery(storage)
     write_marker(storage.directory / INNER, marker)
     return names

@@ -109,7 +109,7 @@ class Inspection(NamedTuple):
 
     losses: list[Loss]
     markers: dict[Path, Marker]
-    """The markers that apply to this broker, by path."""
+    """The marker files, which name this broker's journal and catalog, by path."""
     catalog: CatalogIdentity | None
     """The catalog's identity, or None if there is no catalog or it could not be checked."""
     unchecked: CipherMQError | None
@@ -122,7 +122,7 @@ class Inspection(NamedTuple):
 
 
 async def inspect(storage: BrokerStorage, *, database: bool = True) -> Inspection:
-    """Compare the parts of a broker's state with its markers. Changes nothing.
+    """Compare a broker's journal and catalog with its marker files. Changes nothing.
 
     Args:
         storage: Without a configuration, only what is in the data directory is compared.
@@ -161,7 +161,7 @@ async def inspect(storage: BrokerStorage, *, database: bool = True) -> Inspectio
 
 
 def _markers(storage: BrokerStorage, losses: list[Loss]) -> dict[Path, Marker]:
-    """Return the markers that apply, the inner one first; add damaged ones to `losses`."""
+    """Return the marker files that apply, the data directory's first; add damage to `losses`."""
     paths = [storage.directory / INNER]
     if storage.settings is not None and storage.config is not None:
         paths += outer_paths(storage.settings, storage.config)
@@ -193,7 +193,7 @@ def _journal_losses(storage: BrokerStorage, marker: Marker) -> list[Loss]:
         return []
     file = BoundsFile(OsFiles(), storage.journal)
     if file.damaged:
-        return []  # the journal reports damaged bounds when it is opened
+        return []  # the journal reports this damaged file when it is opened
     if file.bounds is not None:
         return [Loss(LostPart.JOURNAL, storage.journal, "the journal is not this broker's")]
     if has_log(OsFiles(), storage.journal):
@@ -230,8 +230,9 @@ def _key_losses(settings: ServerSettings, catalog: CatalogIdentity | None) -> li
     if not path.exists():
         new = catalog is None and settings.makes_at_rest_key
         return [] if new else [Loss(LostPart.KEY, path, "the at-rest key is missing")]
-    # Leave a malformed or token-wrapped key file to the start, which reports or opens it. We don't
-    # unwrap it here, because a token counts each wrong PIN.
+    # The key file may be malformed, or encrypted by a hardware token. Leave such a file to the
+    # server's start, which reports or opens it. We don't decrypt it here, because a token counts
+    # each wrong PIN.
     with contextlib.suppress(CatalogError):
         if catalog is not None and not AtRestKey.load(path).matches(catalog.key_check):
             reason = "the at-rest key is not the one this catalog was made with"

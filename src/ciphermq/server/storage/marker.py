@@ -43,19 +43,20 @@ class Marker(msgspec.Struct, frozen=True):
     restoring: bool = False
     """Whether a restore into the data directory has begun and not ended."""
     copies: list[int] | None = None
-    """The modification times of the marker's copies, recorded by `start-empty`. Every start of a
-    broker changes those times.
+    """The modification times of the marker's copies outside the data directory, recorded by
+    `start-empty`. Every start of a broker changes those times.
 
     If the times differ now, a broker has since run with its real volume, whose mount hid this
     marker. This marker then no longer overrules the copies.
     """
     loss: str = ""
-    """A random id for the last restore or repair. It is part of the store id, so senders learn from
-    the change that the broker may have lost messages. Only the inner marker has this field.
+    """A random id for the last restore or repair. It is part of the store id that the broker tells
+    its clients, so senders learn from the change that the broker may have lost messages. Only the
+    marker in the data directory has this field.
     """
 
     def overrules(self, paths: list[Path]) -> bool:
-        """Whether this inner marker takes precedence over the copies at `paths`."""
+        """Whether this marker in the data directory overrides its outside copies at `paths`."""
         return self.accepted and self.copies in (None, modification_times(paths))
 
 
@@ -116,7 +117,7 @@ def journal_id(directory: Path) -> str:
 
 
 def outer_paths(settings: ServerSettings, config: Path) -> list[Path]:
-    """Return where the copy of the marker may be, the best place first.
+    """Return where the marker's copy outside the data directory may be, the best place first.
 
     The places are beside the configuration, with the logs, or in the user's directory for state.
     """
@@ -148,7 +149,7 @@ def _state_home() -> Path | None:
 
 
 def record(settings: ServerSettings, config: Path, catalog: str) -> None:
-    """Write the markers for a broker whose journal and `catalog` are open, or just closed.
+    """Write the marker files that name a broker's journal and `catalog`, open or just closed.
 
     Never fails: a broker with a full disk or a read-only configuration must still serve.
     """
@@ -185,7 +186,7 @@ def _warn_of_one_volume(copy: Path, inner: Path, beside_config: Path) -> None:
 
 
 def _write_copies(paths: list[Path], marker: Marker, inner: Path) -> bool:
-    """Update the existing copies, or else create one in the first writable place.
+    """Update the marker's existing copies, or else create one in the first writable place.
 
     Returns False if an existing copy could not be updated.
     """

@@ -84,13 +84,13 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class MoveFile:
-    """Reads and writes the note."""
+    """Reads and writes the file that records a move to another engine, as a `MoveNote`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def read(self) -> MoveNote | None:
-        """Return the note; None if nothing was ever moved."""
+        """Return the recorded move, or None if nothing was ever moved."""
         try:
             return msgspec.json.decode(self.path.read_bytes(), type=MoveNote)
         except FileNotFoundError:
@@ -107,7 +107,7 @@ class MoveFile:
             ) from error
 
     def write(self, note: MoveNote) -> None:
-        """Replace the note atomically."""
+        """Replace the file's content atomically."""
         text = msgspec.json.format(msgspec.json.encode(note), indent=2)
         # The file is world-readable, so that the server can read it even if root's command wrote
         # it.
@@ -172,7 +172,7 @@ class MoveFile:
         self.refuse(reason)
 
     def server_starts(self, kind: EngineKind) -> None:
-        """Correct an earlier server's note for a server that starts with the engine `kind`."""
+        """Correct what an earlier server recorded, as this one starts with the engine `kind`."""
         note = self.read()
         # Leave a move alone that was only requested: the request may be newer than `kind`. The
         # running server handles it.
@@ -186,13 +186,13 @@ class MoveFile:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Lock the note against other processes, until the block ends or replaces the file.
+        """Lock the file against other processes, until the block ends or replaces the file.
 
         Otherwise the server could write its progress over a request that the command has just made.
         """
         while True:
             with ExitStack() as stack:
-                # Go on without the lock if the note can't be opened. `read` then reports the
+                # Go on without the lock if the file can't be opened. `read` then reports the
                 # problem.
                 with suppress(OSError):
                     file = stack.enter_context(self.path.open("rb"))

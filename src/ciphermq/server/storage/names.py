@@ -1,8 +1,9 @@
-"""The list of a broker's names and their owners, which outlasts its data directory.
+"""The list of a broker's queues, exchanges and their owners, which outlasts its data directory.
 
-A broker keeps the list beside the copy of its marker. When an operator accepts a loss of data, the
-list is copied into the data directory, as `RECOVERY`: that file tells the broker that it is
-recovering, and which names it awaits (`ciphermq.server.lost_names`).
+A broker keeps the list outside that directory, beside the copy of its marker file. When an operator
+accepts a loss of data, the list is copied into the data directory, as `RECOVERY`: that file tells
+the broker that it is recovering, and which names stay reserved until their owners declare them
+again (`ciphermq.server.lost_names`).
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class NameList(msgspec.Struct, omit_defaults=True):
     complete: bool = False
     """False if the broker has had other names, which were lost with an earlier list."""
     inboxes: dict[str, str] = {}
-    """The queues that come with the record of a client or a group."""
+    """The queues that are created when a client or a group registers its key record."""
     queues: dict[str, str] = {}
     exchanges: dict[str, str] = {}
     since_ms: int = 0
@@ -41,12 +42,12 @@ class NameList(msgspec.Struct, omit_defaults=True):
 
 
 def list_paths(settings: ServerSettings, config: Path) -> list[Path]:
-    """Return where the list may be, the best place first. It lies beside the marker's copy."""
+    """Return where the list of names may be, the best place first: beside the marker's copy."""
     return [path.with_suffix(".names") for path in outer_paths(settings, config)]
 
 
 def read_names(path: Path) -> NameList | None:
-    """Return the list in a file; None if there is no file. A damaged one counts as incomplete."""
+    """Return the names in a file, or None if it is missing. A damaged list is incomplete."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=NameList)
     except (FileNotFoundError, NotADirectoryError):
@@ -72,7 +73,7 @@ def write_names(paths: Sequence[Path], names: NameList) -> None:
 
 
 def begin_recovery(directory: Path, lists: Sequence[Path]) -> NameList:
-    """Copy the newest of `lists` into a data directory as its awaited names; return them."""
+    """Copy the newest of `lists` into a data directory as the names to reserve; return them."""
     existing = filter(os.path.exists, lists)  # unlike `Path.exists`, it never raises
     newest = max(existing, key=lambda path: path.stat().st_mtime_ns, default=None)
     names = (read_names(newest) if newest else None) or NameList()

@@ -1,4 +1,4 @@
-"""Shows whether a server is running. The move note can't show that, because it outlasts a crash.
+"""Shows whether a server is running. `move_note` can't, because its file outlasts a crash.
 
 A server holds a shared lock on its `storage.directory`, even while it restarts with another engine.
 The kernel releases the lock when the process exits.

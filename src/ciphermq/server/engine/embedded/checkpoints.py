@@ -3,7 +3,7 @@
 The file `checkpoint` is a cache like the pages that it names: if anything is wrong with it or with
 one of them, the start ignores the checkpoint, logs why, and reads the whole journal. Its format::
 
-    8s "CMQCHKP1" | u32 crc of the rest | msgpack: mark in the journal, state of the broker
+    8s "CMQCHKP1" | u32 crc of the rest | msgpack: position in the journal, state of the broker
 
 A new checkpoint is written beside the old one, synced and renamed, after the pages were synced. So
 a complete checkpoint remains, whenever the broker is killed.
@@ -34,12 +34,13 @@ _HEAD: Final = len(_MAGIC) + 4
 _NAME: Final = CHECKPOINT
 _NEW: Final = "checkpoint.tmp"
 _STOP_FRACTION: Final = 8
-"""A stopping broker makes a checkpoint if at least an eighth of the usual number of records was
-written since the last one. Replaying fewer records is as quick as making a checkpoint.
+"""A stopping broker makes a checkpoint if the journal has grown since the last one by at least an
+eighth of the usual interval between checkpoints. Replaying fewer records is as quick as making a
+checkpoint.
 """
 _START_FACTOR: Final = 16
-"""If a start has replayed this many times the usual number of records, the broker makes a
-checkpoint before it serves clients. That adds a twentieth to the start's time.
+"""If a start has replayed this many times the usual number of records between checkpoints, the
+broker makes a checkpoint before it serves clients. That adds a twentieth to the start's time.
 """
 _MAX_SPARSE_PAGES: Final = 32
 """Maximum pages that each checkpoint moves out of nearly empty files. Moving them takes a few
@@ -155,18 +156,18 @@ class Checkpointer:
         self._synced = synced
         self._last_lsn = last_lsn
         self.since = since
-        """The lsn at which the last checkpoint was made."""
+        """The number of the journal record at which the last checkpoint was made."""
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
         self.made = 0
-        """Checkpoints made since the start."""
+        """Checkpoints made since the broker's start."""
 
     async def begin(self) -> None:
         """Make a checkpoint before serving clients, if the start had to replay many records.
 
-        After a long replay all pages are new, and syncing them later would delay the first
-        publishes for seconds. Also, if the broker is killed soon, the next start need not replay
-        all of that again.
+        After a long replay all pages of waiting batches are newly written, and syncing them later
+        would delay the first publishes for seconds. Also, if the broker is killed soon, the next
+        start need not replay all of that again.
         """
         if self._last_lsn() - self.since >= _START_FACTOR * self._every:
             await self._run()

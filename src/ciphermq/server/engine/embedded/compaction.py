@@ -1,13 +1,15 @@
-"""Compaction: copies the live batches of the oldest segment to the end of the log, then deletes it.
+"""Compaction: deletes the oldest journal segment, after copying its live batches to the end.
 
-Compaction works in small steps and waits until each is durable, so that publishes and deliveries go
-on meanwhile and get their share of the disk. A batch that is acked during its copying is either not
-copied, or its ack comes after the copy in the log, where a replay finds it.
+A batch is live while any queue holds it. Compaction works in small steps and waits until each is
+durable, so that publishes and deliveries go on meanwhile and get their share of the disk. A batch
+that is acked during its copying is either not copied, or its ack comes after the copy in the log,
+where a replay finds it.
 
-On a full disk the copies use the journal's reserve. Compaction pauses whenever they would use it
-up, because the broker would then stop, and nobody could consume or purge.
+On a full disk the copies use the journal's reserve of disk space. Compaction pauses whenever they
+would use up the reserve, because the broker would then stop, and nobody could consume or purge.
 
-Batches in pages are copied one page at a time, and then go into a new page.
+Waiting batches that have left memory for pages on disk are copied one page at a time, and then go
+into a new page.
 
 If a batch's bytes are damaged, only its metadata is copied. So the loss stays visible among the
 dead letters, with the sender and the id. It is also logged and counted.
@@ -53,7 +55,7 @@ class Segments:
         self._starts.append(lsn)
 
     def end_of_oldest(self, last_lsn: int) -> int:
-        """Return an lsn above all records of the oldest segment; at most `last_lsn` + 1."""
+        """Return a record number above all those in the oldest segment; at most `last_lsn` + 1."""
         return self._starts[1] if len(self._starts) > 1 else last_lsn + 1
 
     def dropped_oldest(self, segment: int) -> None:
@@ -66,7 +68,7 @@ class Segments:
         self._live[location.segment] += 1
 
     def changed(self, segment: int, batches: int, size: int) -> None:
-        """Add `batches` and `size`, which may be negative, to the live counts of a segment."""
+        """Add `batches` and `size`, which may be negative, to the needed batches in a segment."""
         self._live[segment] += batches
         self._journal.count_live(segment, batches, size)
 
@@ -93,7 +95,9 @@ class Segments:
     def batches_in(
         self, segment: int, end: int, batches: Iterator[StoredBatch], *, paged: int = 0
     ) -> list[int]:
-        """Return the seqs of a segment's batches that are in memory. `paged` more are in pages.
+        """Return the sequence numbers of a segment's batches that are in memory.
+
+        `paged` is the number of the segment's other batches, which are in pages on disk.
 
         The result includes the batches that have their bytes in the segment, and damaged ones whose
         last record is before `end`. Batches are in the order of the log, where the oldest segment
@@ -136,9 +140,9 @@ class Compactor:
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
         self.copied = 0
-        """Batches copied since the start."""
+        """Batches that compaction has copied since the broker's start."""
         self.dropped = 0
-        """Segments dropped since the start."""
+        """Segments that compaction has deleted since the broker's start."""
 
     def consider(self) -> None:
         """Start compacting if a segment should be dropped and no compaction is running."""
@@ -151,8 +155,8 @@ class Compactor:
         journal.rotate_if_due()
         segment = journal.oldest_due()
         if segment is not None and journal.full:
-            # The disk is full. If the dedup entries that would have to be copied don't fit, wait
-            # until they have left the dedup window.
+            # The disk is full. If the deduplication entries that would have to be copied don't fit,
+            # wait until they have expired.
             end = self._segments.end_of_oldest(self._last_lsn())
             recent = sum(slice_.count for slice_ in self._broker.state.dedup.before(end))
             if recent * _DEDUP_BYTES > journal.available:

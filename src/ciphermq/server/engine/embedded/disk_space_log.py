@@ -9,8 +9,8 @@ from typing import Final
 from ciphermq._common.telemetry import get_logger
 
 _STEADY: Final = 10.0
-"""Seconds without a refusal after which the disk counts as free again. One successful write is not
-enough, because on a nearly full disk some writes succeed and others don't.
+"""Seconds without a refused batch after which the disk counts as free again. One successful write
+is not enough, because on a nearly full disk some writes succeed and others don't.
 """
 
 _log = get_logger("engine")

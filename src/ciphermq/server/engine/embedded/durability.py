@@ -20,10 +20,10 @@ class Waiter(msgspec.Struct, frozen=True):
     """A future that is completed once a record is durable."""
 
     lsn: int
-    """The lsn of the record to wait for."""
+    """The number of the journal record to wait for."""
     seq: int
-    """The seq of the batch that this waiter belongs to, or 0. If that batch is refused, the future
-    fails.
+    """The sequence number of the batch that this waiter belongs to, or 0. If that batch is refused,
+    the future fails.
     """
     future: asyncio.Future[Any]
     result: Any
@@ -35,7 +35,7 @@ class DurabilityWaiters:
     def __init__(self) -> None:
         self._waiting: deque[Waiter] = deque()
         self.durable = 0
-        """All records up to this lsn are durable or were refused."""
+        """All journal records up to this number are durable or were refused."""
         self._refused: set[int] = set()
 
     def __len__(self) -> int:
@@ -49,14 +49,15 @@ class DurabilityWaiters:
         seq: int = 0,
         result: Any = None,
     ) -> asyncio.Future[Any]:
-        """Return a future that gets `result` once `lsn` is durable."""
+        """Return a future that gets `result` once the journal record `lsn` is durable."""
         future = loop.create_future()
         if lsn <= self.durable:
             future.set_result(result)
         else:
             waiting = self._waiting
-            # Keep the deque sorted. Waiters normally arrive in lsn order, but a duplicate waits for
-            # an older record, so it waits as long as the last waiter.
+            # Keep the deque sorted. Waiters normally arrive in the order of their records, but a
+            # duplicate publish waits for an older record. So make it wait as long as the last
+            # waiter.
             if waiting and waiting[-1].lsn > lsn:
                 lsn = waiting[-1].lsn
             waiting.append(Waiter(lsn, seq, future, result))

@@ -229,8 +229,8 @@ class EmbeddedEngine:
     def _after_group(self, more: bool) -> None:
         """Resume publishers, and start compaction, checkpoints and deliveries as needed.
 
-        Called after each group of records. `more` is false if the group contained only batches and
-        their copies.
+        Called after each group of records that the journal has written together. `more` is false if
+        the group contained only batches and their copies.
         """
         if self._low_water:
             pending = self.pending_bytes
@@ -322,7 +322,10 @@ class EmbeddedEngine:
         return 0 if queue is None else ages.oldest_message_ms(queue)
 
     async def oldest_sealed(self, names: list[str], since_ms: int) -> list[OldestSealed]:
-        """Return each queue's earliest sealing time. It is marked incomplete during a move."""
+        """Return when each queue's oldest batch was sealed.
+
+        The results are marked incomplete while queues are moving here from another engine.
+        """
         state = self._broker.state
         queues = filter(None, map(state.queues.get, names))
         for page in [page for queue in queues for page in queue.sealed.pages]:
@@ -344,7 +347,7 @@ class EmbeddedEngine:
         return self._broker.topology.queues()
 
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return an empty list, because `queues` already includes the chunk queues."""
+        """Return an empty list, because `queues` already includes the queues of chunks."""
         return []
 
     def exchange(self, name: str) -> ExchangeSpec | None:
@@ -394,8 +397,8 @@ class EmbeddedEngine:
         else:
             self._published += 1
             payload = parse_queue(header.routing_key)
-            # Cache only a payload's first chunks. The others are read much later, and would evict
-            # batches that are read at once.
+            # Of a large payload, cache only the first chunks. The others are read much later, and
+            # would evict batches that are read at once.
             if payload is None or _is_early(payload[1], header.batch_id):
                 self._payloads.keep(seq, sealed)
         stored = store.waiters.wait(self._loop, lsn, seq=seq, result=Published(duplicate, queues))
@@ -451,7 +454,7 @@ class EmbeddedEngine:
             self._dispatch.wake()
 
     def take_credit(self, consumer: int, messages: int) -> bool:
-        """Take a consumer's credit for transient messages; return False if it has none."""
+        """Use a consumer's credit for transient (unstored) messages; return False if it can't."""
         return self._dispatch.take_credit(consumer, messages)
 
     def resume(self, sink: EngineSink) -> None:
@@ -489,7 +492,7 @@ class EmbeddedEngine:
         self._broker.check_route(header, size)
 
     async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
-        """Return a chunk of an unacked manifest's payload, from memory or disk."""
+        """Return a chunk of the large payload of the unacked delivery `tag`."""
         batch = self._broker.chunk(owner, tag, chunk, self._clock())
         try:
             return await self._payloads.load(batch)
@@ -497,7 +500,7 @@ class EmbeddedEngine:
             raise NotFound(f"chunk {chunk} of the payload is damaged on the disk") from error
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
-        """Deliver an unacked foreign message again."""
+        """Deliver an unacked message of an extension's kind again."""
         self._broker.requeue(client, batch_id, self._clock())
         self._dispatch.wake()
         return True
@@ -632,14 +635,14 @@ class EmbeddedEngine:
         """Do nothing, because no other server shares these queues."""
 
     def on_loss(self, callback: Callable[[str], None]) -> None:
-        """Do nothing: a single broker's loss of data shows in its store id at the next start."""
+        """Do nothing: after a loss of data, a single broker's next start has another store id."""
 
     def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
         """Let dead letters go only into the queues that `guard` allows."""
         self._broker.dead_letters.guard = guard
 
     def dead_by_reason(self) -> dict[str, int]:
-        """Return how many messages were dead-lettered since the start, by reason."""
+        """Return how many messages were dead-lettered since the broker's start, by reason."""
         return dict(self._broker.dead_letters.by_reason)
 
     @property
@@ -695,7 +698,8 @@ class EmbeddedEngine:
 def _is_early(payload: int, batch_id: bytes) -> bool:
     """Whether a chunk is among the first `_EARLY_CHUNKS` of its payload.
 
-    These chunks are worth caching, because a payload that has no more is read soon.
+    These chunks are worth caching, because a payload with no further chunks is soon complete, and
+    is then read.
     """
     return number_of(payload, int.from_bytes(batch_id, "big")) <= _EARLY_CHUNKS
 

@@ -32,7 +32,8 @@ def _batch_ids(files: Files, directory: Path, checkpoint: Checkpoint | None) -> 
         # The checkpoint's pages need no check, because pages hold only sealed batches.
         for batch in unpack_batches(checkpoint.state):
             yield decode_copy(batch.copy).batch_id
-    # Damaged bytes and records of another version are left to the replay, which reports them.
+    # Damaged bytes, and records that another version of CipherMQ wrote, are left to the replay,
+    # which reports them.
     for _, group in walk(files, directory, lambda _gap: None, first=first):
         for lsn, kind, meta, _ in group.records:
             if lsn > since and kind in (RecordKind.BATCH, RecordKind.COPY):

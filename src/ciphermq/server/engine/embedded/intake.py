@@ -17,7 +17,7 @@ class MovedBatch(NamedTuple):
     """A batch in a queue of the other engine."""
 
     fields: tuple[int, str, str, int, int, int]
-    """The fields of a `StoredBatch`, without its seq."""
+    """The fields of a `StoredBatch`, without its sequence number."""
     live: Bitmap
     """The messages that are still in the queue."""
     history: DeliveryHistory | None
@@ -89,7 +89,7 @@ class JournalIntake:
         self._wake()
 
     def hold_payload(self, queue: str) -> None:
-        """Retain a payload whose manifest is about to arrive, even if no queue here needs it."""
+        """Retain a large payload's chunks, because the message that refers to them is to come."""
         self._broker.state.payloads.hold(queue)
 
     def release_payload(self, queue: str) -> None:
@@ -98,7 +98,7 @@ class JournalIntake:
         self._wake()
 
     def _remember(self, batch: StoredBatch, sealed: Sealed) -> None:
-        """Add a recent batch to the dedup table, since its sender may resend it if unconfirmed."""
+        """Remember a recent batch for deduplication, since its sender may still resend it."""
         state, now = self._broker.state, self._now()
         if state.times.of_day(now) - batch.published_ms > state.bounds.dedup_window_ms:
             return

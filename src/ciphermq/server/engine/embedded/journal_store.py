@@ -59,8 +59,8 @@ when the receiver closes, or if `MessageKind.acks_linger` is false.
 """
 
 PAGE_FILE: Final = 64 * limits.MIB  # limit
-"""The size of a page file, which holds about a thousand pages. A file can be deleted when none of
-its pages is needed any more.
+"""The size of a page file, which holds about a thousand pages (runs of waiting batches). A file can
+be deleted when none of its pages is needed any more.
 """
 
 
@@ -75,7 +75,7 @@ _log = get_logger("engine")
 
 
 class SpaceLender:
-    """Lets the catalog borrow from the journal's reserve, although the catalog is created first."""
+    """Lets the catalog borrow disk space from the journal, which is created after the catalog."""
 
     def __init__(self) -> None:
         self.journal: Journal | None = None
@@ -112,16 +112,16 @@ class JournalStore:
             options.lender.journal = self.journal
         self.waiters = DurabilityWaiters()
         self.copies: dict[int, int] = {}
-        """The batches that compaction has copied and whose copy is not durable yet: the copy's lsn
-        maps to the batch's seq.
+        """The batches that compaction has copied and whose copy is not durable yet: the number of
+        the copy's record maps to the batch's sequence number.
         """
         self.segments = Segments(self.journal)
         files = options.files or OsFiles()
         self.pages = PageFiles(files, directory / CACHE, self.segments, options.page_file)
         self.checkpoint = CheckpointFile(files, self.pages)
         self.resumed = 0
-        """The lsn of the checkpoint that the start resumed from, or 0 if it read the whole
-        journal.
+        """The record number of the checkpoint that the start resumed from, or 0 if the start read
+        the whole journal.
         """
         self._files = files
         self._directory = directory
@@ -132,7 +132,7 @@ class JournalStore:
         self.space = DiskSpaceLog(directory)
         self.acked = 0
         self.dead = 0
-        """Messages dead-lettered since the start; `acked` counts the acknowledged ones."""
+        """Messages dead-lettered since the broker's start; `acked` counts the acknowledged ones."""
         self.events: list[Event] = []
         self._clock = clock
         self._loop: asyncio.AbstractEventLoop
@@ -174,7 +174,7 @@ class JournalStore:
         return report
 
     def _load_checkpoint(self) -> Mark | None:
-        """Restore the last checkpoint's state and return its mark, or None if it is unusable."""
+        """Restore the last checkpoint; return its journal position, or None if it is unusable."""
         found = self.checkpoint.load()
         if isinstance(found, Checkpoint):
             found = misfit(self._files, self._directory, found.mark) or found
@@ -235,7 +235,7 @@ class JournalStore:
                 segments.began(lsn)
             broker.recovery.replay(lsn, kind, meta, 0, 0)
             # A copy without a payload means that the batch's bytes are lost. Note that only after
-            # the replay, because replaying a copy finishes the batch's older state.
+            # the replay, because replaying a copy first forgets the batch's older state.
             if kind == RecordKind.COPY and (seq := decode_copy(meta).seq) in broker.state.batches:
                 segments.lost(seq, lsn)
         self.last_lsn = lsn
@@ -250,8 +250,8 @@ class JournalStore:
     ) -> None:
         """Start writing.
 
-        `after_group` is called after each group that was written or refused. Its argument is False
-        if the group contained only batches and their copies.
+        `after_group` is called after each group of records that was written or refused. Its
+        argument is False if the group contained only batches and their copies.
         """
         self._loop, self._payloads = loop, payloads
         self._after_group, self._on_failure = after_group, on_failure
@@ -339,8 +339,8 @@ class JournalStore:
         self.space.refused(len(lsns), error)
         self._broker.durable(self.waiters.group_refused(lsns, lambda: NoSpace(str(error))))
         self._after_group(True)
-        # Resume only after the publishers have been notified of the refusal. Otherwise a
-        # publisher's later batch could overtake the refused one.
+        # Let the journal accept batches again only after the publishers have been notified of the
+        # refusal. Otherwise a publisher's later batch could overtake the refused one.
         self._loop.call_soon(self._resume, lsns[-1])
 
     def _on_failed(self, error: CipherMQError) -> None:
@@ -351,14 +351,14 @@ class JournalStore:
             self._on_failure(error)
 
     def _on_page_lost(self, error: Exception) -> None:
-        """Stop, because only a restart can rebuild the lost page from the journal."""
+        """Stop, because only a restart can rebuild an unreadable page from the journal."""
         if self.failure is None:
             self.failure = error
             self._loop.call_soon(self.waiters.fail, self.unavailable)
             self._loop.call_soon(self._on_failure, error)
 
     def _note_places(self, placed: list[tuple[int, Location | None]]) -> bool:
-        """Record where each payload is stored, and free the old place of each copied batch.
+        """Record where each payload is stored, and free the old location of each copied batch.
 
         Returns whether the group contained any record that is neither a batch nor a copy.
         """
@@ -417,7 +417,7 @@ class JournalStore:
         self.emit(event, batch.batch_id, messages)
 
     def abandoned(self, payload: UnfinishedPayload) -> None:
-        """Log a payload that is deleted because its sender did not finish it."""
+        """Log a large payload that is deleted because its sender did not finish it."""
         log_abandoned(payload)
 
     def emit(self, event: str, batch_id: bytes, messages: int) -> None:

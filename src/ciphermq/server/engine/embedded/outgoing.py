@@ -15,13 +15,13 @@ from ciphermq.server.engine.embedded.payload_cache import PayloadCache
 from ciphermq.server.engine.interface import Sealed
 
 _ALL: Final = 2**63
-"""A number that is higher than every lsn."""
+"""A number that is higher than the number of every journal record."""
 
 
 class OutgoingQueues:
     """The queues of a broker that has no clients any more.
 
-    The queues that hold chunks of payloads are listed separately.
+    The queues that hold chunks of large payloads are listed separately.
     """
 
     def __init__(self, broker: Broker, payloads: PayloadCache) -> None:
@@ -50,7 +50,7 @@ class OutgoingQueues:
         return self._broker.topology.bindings()
 
     def published(self) -> tuple[bytes, list[DedupRecord]]:
-        """Return the key of the fingerprints, and the dedup records of recent publishes."""
+        """Return the deduplication table: the AES key of its fingerprints, and its records."""
         state = self._broker.state
         return state.fingerprint_key, [
             state.dedup.record(each) for each in state.dedup.before(_ALL)
@@ -59,11 +59,11 @@ class OutgoingQueues:
     # --- large payloads -----------------------------------------------------------------------
 
     def payloads(self) -> list[str]:
-        """Return the queues with chunks of payloads."""
+        """Return the queues that hold chunks of large payloads."""
         return [name for name in self._broker.state.queues if parse_queue(name) is not None]
 
     def unfinished_payloads(self) -> list[str]:
-        """Return the queues of the payloads that have no manifest yet."""
+        """Return the chunk queues of the large payloads that their senders have not finished."""
         return self._broker.state.payloads.unfinished()
 
     def chunks(self, queue: str) -> int:
@@ -75,7 +75,7 @@ class OutgoingQueues:
         return self._payloads.load(self._broker.state.payloads.chunks(queue)[number - 1])
 
     def payload_queue(self, entry: QueueEntry) -> str | None:
-        """Return the queue with the payload of a manifest; None for any other batch."""
+        """Return the chunk queue of the large payload that an entry stands for, or None."""
         batch = entry.batch
         payloads = self._broker.state.payloads
         if not payloads.found or not payloads.is_manifest(batch.sender, batch.id):
@@ -83,11 +83,11 @@ class OutgoingQueues:
         return queue_of(batch.sender, payload_of_manifest(batch.id))
 
     def has_manifest(self, queue: str) -> bool:
-        """Whether a manifest of the payload in `queue` is still here."""
+        """Whether a message that stands for the large payload in `queue` is still here."""
         return self._broker.state.payloads.has_manifest(queue)
 
     def remove_payload(self, queue: str) -> None:
-        """Remove a payload, because the other engine has it now."""
+        """Remove a large payload, because the other engine has it now."""
         if queue in self._broker.state.queues:
             self._broker.topology.delete_queue(queue, if_empty=False, if_unused=False)
 

@@ -1,4 +1,4 @@
-"""The files with pages: waiting batches that left memory, and slices of the dedup window.
+"""The files with pages: waiting batches and parts of the deduplication table that left memory.
 
 The files are a cache. Everything in them can be rebuilt from the journal, so nothing waits for them
 to reach the disk, and a start that finds them incomplete recreates them. They are synced only
@@ -35,9 +35,9 @@ _OPEN_READERS: Final = 8
 order in which they were written.
 """
 _SPARSE: Final = 4
-"""Pages are rewritten when less than a quarter of their file is live."""
+"""Pages are rewritten when less than a quarter of their file is still needed."""
 _CHECKERS: Final = 2
-"""Threads that check the pages at a start."""
+"""The number of threads that verify the pages' checksums when the broker starts."""
 
 T = TypeVar("T")
 _log = get_logger("engine")
@@ -72,7 +72,7 @@ class PageFiles:
     # --- start and stop -----------------------------------------------------------------------
 
     def open(self, needed: Iterable[PageRef]) -> None:
-        """Count the `needed` pages as live, and delete the files that contain none of them."""
+        """Note which pages are `needed`, and delete the files that contain none of them."""
         for number, _, length, _ in needed:
             self._live[number] += length
         if self.directory.name in self._files.names(self.directory.parent):
@@ -247,7 +247,7 @@ class PageFiles:
             self._files.sync_directory(self.directory)
 
     def clean(self, needed: Iterable[PageRef]) -> list[int]:
-        """Delete the files that contain no live page and none of a checkpoint's `needed` pages.
+        """Delete the files without a page that the broker needs or a checkpoint has `needed`.
 
         Call this in the writing thread, and then pass the result to `deleted`.
         """

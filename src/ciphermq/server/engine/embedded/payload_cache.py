@@ -23,7 +23,7 @@ _JOB_PAYLOADS: Final = 64
 _JOB_BYTES: Final = limits.MIB
 _GAP: Final = 64 * limits.KIB
 """Two payloads are read in one call if the gap between them is at most this large. The gap is
-usually a group's index.
+usually the index with which each group of journal records begins.
 """
 _MAX_JOINT_READ: Final = 256 * limits.KIB
 _OVERHEAD: Final = 200
@@ -53,7 +53,7 @@ def unpack_place(place: int, size: int) -> Location:
 
 
 def segment_of(place: int) -> int:
-    """Return the segment of a place, or 0 if the place is not set."""
+    """Return the journal segment in a number made by `pack_place`, or 0 if `place` is 0."""
     return place >> _SEGMENT_SHIFT
 
 
@@ -65,8 +65,8 @@ class PayloadCache:
         self._loop = loop
         self._most = most
         self._fresh: OrderedDict[int, Sealed] = OrderedDict()
-        """The cached bytes by seq, oldest first. A plain dict would have to scan deleted entries to
-        find its first key.
+        """The cached bytes by the batch's sequence number, oldest first. A plain dict would have to
+        scan deleted entries to find its first key.
         """
         self._fresh_bytes = 0
         self._wanted: list[tuple[StoredBatch, Callback]] = []
@@ -205,7 +205,8 @@ class PayloadCache:
             if not isinstance(result, SegmentDropped):
                 callback(result)
             elif batch.place != place:
-                # The batch was copied meanwhile, and its old segment deleted: read the copy.
+                # Compaction has copied the batch meanwhile, and deleted its old segment: read the
+                # copy.
                 self.read(batch, callback)
             else:
                 lost = f"{result}, but this batch was not copied, so its payload is lost"
