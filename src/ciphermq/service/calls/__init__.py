@@ -1,1 +1,3 @@
-"""The way from a queue to a handler: its worker, its calls, and how each message is settled."""
+"""Takes messages from a queue to a service's handler: the worker, the calls, and the
+settlements.
+"""

@@ -1,4 +1,6 @@
-"""Holds a call back until it has a slot. The wait is no part of the handler's timeout."""
+"""Makes a handler call wait until it has a slot. That wait doesn't count towards the handler's
+timeout.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +16,15 @@ from ciphermq.errors import Requeue
 from ciphermq.service.call_slots import CallSlots, HandlerSlots, NoConnection
 
 _POLL: Final = 0.25
-"""Seconds between a waiting call's checks whether the limit has grown, or the wait is to end."""
+"""How often a waiting call checks whether the limit has grown or it should stop waiting, in
+seconds.
+"""
 
 
 class Recalled(Exception):
-    """Rebalancing wants the message of a waiting call for another consumer."""
+    """A call has stopped waiting for a slot, because rebalancing passes its message to another
+    consumer.
+    """
 
 
 class CallAdmission:
@@ -26,7 +32,7 @@ class CallAdmission:
 
     def __init__(self, slots: CallSlots, *, uses_spare: bool) -> None:
         self.is_stopping = False
-        """Whether the service stops, so that no call is to wait any longer."""
+        """Whether the service is stopping, so that calls must no longer wait for a slot."""
         self.slots = slots
         self.handler = HandlerSlots(uses_spare=uses_spare)
 

@@ -16,12 +16,16 @@ T = TypeVar("T")
 
 
 class BorrowedLoop(Loop):
-    """The running event loop, in place of a thread of the blocking client's own."""
+    """Gives a blocking client the service's running event loop, in place of a loop in a thread of
+    its own.
+    """
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self.returned = False
-        """Set when the service no longer waits for its threads: a hung one may wake up later."""
+        """Whether the service has stopped waiting for its threads. A hung thread that wakes up
+        later must not use the loop.
+        """
 
     @property
     def over(self) -> bool:
@@ -47,7 +51,9 @@ class BorrowedLoop(Loop):
             raise
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        future, done = self.start(work), threads.Event()  # a wait that the simulation replaces
+        # We wait on `threads.Event` instead of the future, because the simulation can replace that
+        # wait.
+        future, done = self.start(work), threads.Event()
         future.add_done_callback(lambda _: done.set())
         done.wait()
         return future.result()

@@ -1,6 +1,7 @@
 """Watches that a service has the key of a group whose queue it consumes.
 
-The broker admits every member to the queue, also one to which the owner has not given the key yet.
+The broker admits every member to the queue, even a member to which the owner has not given the key
+yet.
 """
 
 from __future__ import annotations
@@ -18,13 +19,15 @@ from ciphermq.errors import CipherMQError
 from ciphermq.protocol import ids
 
 _POLL: Final = 1.0
-"""Seconds between looks at whether a batch has shown that the key is missing."""
+"""Seconds between checks of whether the group's key has gone missing."""
 
 _log = get_logger("client")
 
 
 class GroupKeyWatch:
-    """Asks for the group's record while the key is missing: other members may take all batches."""
+    """Keeps fetching the group's record while the key is missing. Waiting for a batch to trigger
+    the fetch is not enough, since other members may take all batches.
+    """
 
     def __init__(self, client: Client, group: str, is_admitted: Callable[[], bool]) -> None:
         self._keys = client._unsealer.groups  # noqa: SLF001
@@ -33,15 +36,18 @@ class GroupKeyWatch:
         self._is_admitted = is_admitted
 
     def why_missing(self) -> str | None:
-        """None if the service has the key. Any thread may ask."""
+        """Return the reason if the service lacks the key, or None if it has it. Any thread may call
+        this.
+        """
         if self._group in self._keys.opened:
             return None
         return f"the service lacks the key of the group {self._group}"
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Watch during the block."""
-        self._keys.opened.discard(self._group)  # the service may have been removed meanwhile
+        """Watch the key in a background task during the block."""
+        # Check the key anew, because the service may have been removed from the group meanwhile.
+        self._keys.opened.discard(self._group)
         task = asyncio.create_task(restarting(self._watch))
         try:
             yield
@@ -60,7 +66,8 @@ class GroupKeyWatch:
                 reason = await self._keys.refresh(self._group) or self._advice()
             except CipherMQError as error:
                 reason = str(error)
-            # One attempt may fall between the two records of an addition.
+            # Adding a member publishes two records, and one attempt may fall between them. So we
+            # log only after the backoff has grown.
             await asyncio.sleep(pause := backoff.next())
             if pause >= _POLL and reason != logged and self.why_missing() and self._is_admitted():
                 logged = reason

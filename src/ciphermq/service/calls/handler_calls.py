@@ -1,7 +1,7 @@
 """Makes one call of a service's handler, from its admission to the settlement of its message.
 
-`HandlerCaller.call` shows the whole call, and `call_async` is its twin. The steps that record an
-attempt in the database block, so an async call makes them in a thread. A call returns a
+`HandlerCaller.call` shows the whole call, and `call_async` is its asynchronous variant. Recording
+an attempt in the database blocks, so an async call does that in a thread. A call returns a
 `Settlement`, which the receiver's scheduler applies.
 """
 
@@ -54,7 +54,9 @@ from ciphermq.service.typed.decoding import describe_invalid
 from ciphermq.service.unawaited import requiring_await
 
 _RESUMING: Final = 2.0
-"""Seconds after a pause in which its message is delivered again, unless another replica has it."""
+"""Seconds after a pause within which the paused message is redelivered, unless another replica has
+taken it.
+"""
 
 _NO_SPAN: Final = nullcontext()
 
@@ -69,7 +71,9 @@ class CallSource(NamedTuple):
 
 
 class RollBack(Exception):
-    """The message has a `requested_settlement`, so its transaction must not commit."""
+    """Rolls a transaction back without an error of the handler, as when the message has a
+    `requested_settlement`.
+    """
 
 
 class HandlerCaller(Settler):
@@ -86,7 +90,7 @@ class HandlerCaller(Settler):
         super().__init__()
         self.admission = CallAdmission(database.call_slots, uses_spare=handler.concurrency is None)
         self.on_coroutine: Callable[[], None] = lambda: None
-        """Is called, in the call's thread, when a plain handler turns out to be async."""
+        """Called, in the call's thread, when a handler that looked plain turns out to be async."""
         self._handler = handler
         self._database = database
         self._metrics = metrics
@@ -157,7 +161,7 @@ class HandlerCaller(Settler):
     # --- a call that can't be made --------------------------------------------------------------
 
     def dispatch(self, source: CallSource, call: HandlerCall) -> Settlement:
-        """Make a `call` for the receiver's worker.
+        """Run `call` for the receiver's worker, and deal with a missing connection or an outage.
 
         A call that gets no connection is repeated while other calls have connections. Otherwise the
         database is unavailable, and a new login decides between a pause and the service's end.
@@ -229,7 +233,8 @@ class HandlerCaller(Settler):
         """Release the message of a call that has timed out. This method runs in the event loop,
         which can't wait for the database, so only the next delivery can reject the message."""
         message = call.message
-        if not message.settling.committed & message.bits:  # otherwise only its reply is late
+        # if it is committed, the handler is done and only its reply is late
+        if not message.settling.committed & message.bits:
             self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"), message)
             self._metrics.count("failed_attempts", self._handler.queue)
             if (thread := call.thread) is not None:
@@ -247,7 +252,9 @@ class HandlerCaller(Settler):
         return max(call.timeout_start, debugger.resumed_at())
 
     def longest_pause(self) -> float:
-        """Try the database as often as the broker, so that a pause ends soon after its cause."""
+        """Return the longest pause. During an outage, the database is retried as often as the
+        broker would be, so that the pause ends soon after the outage.
+        """
         return limits.RECONNECT_BACKOFF_MAX if self._database_failed else math.inf
 
     def paused(self, until: float) -> None:
@@ -269,7 +276,7 @@ class HandlerCaller(Settler):
             return self._handler.decode(message)
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             self._on_error(error, message)
-            # No traceback: the error's cause may quote the payload.
+            # Log no traceback, because the error's cause may quote the payload.
             _log.warning("a payload is invalid", **self._names(message), **describe_invalid(error))
         message.reject("invalid-payload")
         raise RollBack
@@ -313,7 +320,8 @@ class HandlerCaller(Settler):
         not be called."""
         database = self._database
         with self._pausing_in_outages():
-            # A broker that has lost its data gets a whole backlog again, which needs no writes.
+            # A broker that has lost its data gets a whole backlog resent. A resent message that has
+            # no row has never failed, so we avoid a write for it.
             if not (
                 message.redelivered or database.update_history(self._history(message).exists())
             ):
@@ -386,8 +394,10 @@ class HandlerCaller(Settler):
                 is_rejected = outcome.action is Disposition.REJECT
                 return outcome
         finally:
-            if error is not None and not is_rejected:  # a rejection's record has the exception
-                # An error tracker shows errors, and need not show every retry.
+            # the log line of a rejection already has the exception
+            if error is not None and not is_rejected:
+                # Error trackers show records of level error. They need only the first failure, not
+                # every retry.
                 log = _log.warning if history.earlier_failures else _log.error
                 log("a handler failed", **self._names(message), exc_info=error)
 
@@ -443,7 +453,9 @@ class HandlerCaller(Settler):
 
 
 class _MeasuredTransaction:
-    """The block of a call's transaction, which the metrics and the check for hung calls see."""
+    """Wraps a call's transaction: measures its duration, and marks the call for the check for hung
+    calls.
+    """
 
     def __init__(self, call: HandlerCall, metrics: ServiceMetrics) -> None:
         self.seconds = 0.0
@@ -495,7 +507,9 @@ def _exit_refused() -> UsageError:
 
 
 def span_of(message: HandlerMessage) -> AbstractContextManager[None]:
-    """Return the block of a call's span, which does nothing unless the application traces."""
+    """Return a block with the call's tracing span. It does nothing unless the application uses
+    tracing.
+    """
     if tracing.API not in sys.modules:
         return _NO_SPAN
     error_type = partial(_error_type, message)

@@ -1,8 +1,8 @@
-"""The message that a service's handler gets, which holds back what the handler asks for.
+"""The message that a service's handler gets. It defers the handler's settlements and replies.
 
-A settlement waits for the rollback and for the service's own count of attempts. The broker must
-count none: a dead letter that it makes has no receipt, so its sender would send the message again
-forever.
+A nack, release or reject waits until the transaction is rolled back and the service has counted the
+attempt. The broker must count no attempts: a dead letter that the broker makes gets no receipt, so
+its sender would resend the message forever.
 
 A reply waits for the commit, or for the handler's own rejection to be stored. Otherwise it could
 tell the requester of an effect that is then rolled back.
@@ -41,11 +41,13 @@ class HandlerMessage(Message):
         self.requested_settlement: Settlement | None = None
         """The handler's first nack, release or reject."""
         self.was_handled = False
-        """Whether its transaction has begun, and so the handler has run."""
+        """Whether the transaction has begun and the handler has been called."""
         self._is_async = is_async
         self._replies: list[Callable[[], Any]] = []
         self._sends_at_once = False
-        """The replies were let go, and a task that the handler has started may add another."""
+        """Whether the held replies were sent. A task of the handler may still reply, and that is
+        sent at once.
+        """
 
     @property
     def settled(self) -> bool:
@@ -62,7 +64,9 @@ class HandlerMessage(Message):
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
     ) -> Any:
-        """Hold a reply. Its mistakes are raised now, while they can still roll the call back."""
+        """Hold a reply until the call has ended. Invalid arguments raise now, while the error can
+        still roll the call back.
+        """
         if not self.wants_reply:
             raise UsageError(f"{self!r} is not a request: its sender waits for no reply")
         data, media_type = _encode_reply(payload)
@@ -78,7 +82,9 @@ class HandlerMessage(Message):
         return _HeldReply(reply_id) if self._is_async else reply_id
 
     def send_replies(self, outcome: Settlement) -> None:
-        """Send the held replies, if they are true after this `outcome` of the call."""
+        """Send the held replies if the call has committed, or if `outcome` is the handler's own
+        rejection.
+        """
         for send in self._due(outcome):
             with self._logging_errors():
                 send()
@@ -96,7 +102,9 @@ class HandlerMessage(Message):
 
     @contextmanager
     def _logging_errors(self) -> Iterator[None]:
-        """The outcome stands, and a retry of the message would not call the handler again."""
+        """Log and suppress an error in sending a reply. The message's outcome is already final, and
+        a retry would not call the handler again.
+        """
         try:
             yield
         except CipherMQError as error:
@@ -104,7 +112,9 @@ class HandlerMessage(Message):
 
 
 def _encode_reply(payload: Any) -> tuple[bytes, str | None]:
-    """A reply takes what `Service.send` takes, and any buffer, as it does outside a service."""
+    """Encode a reply's payload. It may be anything that `Service.send` takes, or any buffer, as
+    outside a service.
+    """
     try:
         data, media_type = encode(payload)
     except UsageError:
@@ -115,7 +125,9 @@ def _encode_reply(payload: Any) -> tuple[bytes, str | None]:
 
 
 class _HeldReply(Coroutine[None, None, str]):
-    """Gives an async handler a reply's id. It can be a task, but needn't be awaited."""
+    """The awaitable that gives an async handler a reply's id. It can be awaited or made a task, but
+    need not be.
+    """
 
     def __init__(self, reply_id: str) -> None:
         self._id = reply_id
@@ -131,4 +143,4 @@ class _HeldReply(Coroutine[None, None, str]):
         raise error
 
     def close(self) -> None:
-        """The reply stays held."""
+        """Do nothing: closing this object doesn't cancel the reply."""

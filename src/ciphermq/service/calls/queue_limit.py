@@ -1,5 +1,6 @@
-"""A queue's present `max_tries`. The broker names it only when a consumer starts, and an operator
-may change it while the service runs."""
+"""Fetches a queue's current `max_tries`. The broker reports it only when a consumer starts, but an
+operator may change it while the service runs.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +19,12 @@ _RECENT: Final = 1.0
 
 
 class QueueLimit:
-    """Asks the broker only for messages that have failed. Its methods block, so any thread but the
-    event loop's may call them. They return None while the broker has given no answer."""
+    """Asks the broker for a queue's `max_tries`, which is needed only for messages that have
+    failed.
+
+    The methods block, so don't call them in the event loop. They return None as long as the broker
+    has given no answer.
+    """
 
     def __init__(self, queue: QueueEvidence, loop: BorrowedLoop) -> None:
         self._queue = queue
@@ -27,13 +32,15 @@ class QueueLimit:
         self._asked_at = -math.inf
 
     def now(self) -> int | None:
-        """Ask the broker."""
+        """Ask the broker for the limit, and return it."""
         with suppress(UsageError, concurrent.futures.CancelledError):  # the service has ended
             self._loop.run(self._queue.ask_max_tries())
         self._asked_at = clock.source.monotonic()
         return self._queue.max_tries
 
     def recent(self) -> int | None:
-        """Ask, unless that was just done: a restarted broker calls a whole backlog redelivered."""
+        """Return the limit, and ask the broker only if the last answer is old. A restarted broker
+        marks a whole backlog as redelivered, which would cause a request for each message.
+        """
         is_recent = clock.source.monotonic() - self._asked_at < _RECENT
         return self._queue.max_tries if is_recent else self.now()

@@ -1,7 +1,8 @@
 """Calls a handler with `batch` for several messages in one shared transaction.
 
-No failure is judged here. A failure may come from the sharing itself, and a handler's `reject` may
-rest on writes of earlier calls that are rolled back. So the scheduler repeats each message singly.
+A failure here never counts against a message. It may come from the sharing itself, and a handler's
+`reject` may depend on writes of earlier calls that are then rolled back. So after a failure the
+scheduler repeats each message in a transaction of its own.
 """
 
 from __future__ import annotations

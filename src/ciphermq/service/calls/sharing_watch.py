@@ -8,8 +8,9 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.calls import shared_transactions
 
 _IN_A_ROW: Final = 5
-"""How often a reason must occur in a row before it is logged. A setting's first change ends a
-transaction, and a handler's first calls are slow."""
+"""How often a reason must occur in a row before it is logged. A few are normal: the first change of
+a setting ends a transaction, and a handler's first calls are slow.
+"""
 
 _SLOW: Final = "each call takes too long to share its locks: raise `concurrency` instead"
 
@@ -17,8 +18,9 @@ _log = get_logger("client")
 
 
 class SharingWatch:
-    """Warns once of each reason. Threads share it without a lock, since a lost count only delays
-    the warning."""
+    """Warns, once for each reason, that `batch` has no effect. Threads share this object without a
+    lock, since a lost count only delays the warning.
+    """
 
     def __init__(self, handler: str) -> None:
         self._handler = handler
@@ -33,7 +35,9 @@ class SharingWatch:
             self._count(ends_because)
 
     def single_call_ended(self, seconds: float) -> None:
-        """Note a call with a transaction of its own. The scheduler lets no slow calls share one."""
+        """Note a call that had a transaction of its own. Slow calls are counted, because the
+        scheduler doesn't let them share.
+        """
         if seconds > shared_transactions.SHARED_TRANSACTION_TIME:
             self._count(_SLOW)
         else:

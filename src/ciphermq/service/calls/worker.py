@@ -30,17 +30,24 @@ SERVICE_PREFETCH: Final = 16  # limit
 """A service's prefetch for each concurrent call. With more, replicas would share less evenly."""
 
 SERVICE_KEYED_PREFETCH: Final = 1024  # limit
-"""The least prefetch of a service's handler with a key, so that other keys can pass a slow one."""
+"""The smallest prefetch of a service's handler with a key, so that other keys can overtake a slow
+one.
+"""
 
 _ALL_HUNG: Final = 2
-"""Timeouts after which calls that fill every slot end the service."""
+"""The service ends if the calls in all of a handler's slots have run for this many times their
+timeout.
+"""
 _ONE_HUNG: Final = 5
-"""Timeouts after which a single call ends the service. That call's transaction locks its
-message."""
+"""The service ends if any one call has run for this many times its timeout, because that call's
+transaction keeps its message locked.
+"""
 _HUNG_CHECKS: Final = 5
-"""Checks in a row that must agree: after a SIGSTOP, every call looks hung for a moment."""
+"""How many checks in a row must find a hung call. After a SIGSTOP, every call looks hung for a
+moment.
+"""
 _LAST_ACKS: Final = 10.0
-"""Seconds that a stopping receiver gets after its last call."""
+"""Seconds that a stopping receiver gets to send its acks after its last call."""
 _POLL: Final = 0.1
 
 
@@ -83,14 +90,16 @@ class QueueWorker:
         if self._caller.waits_for_database(has_calls=has_calls):
             return f"the handler of {queue} is paused for its database"
         is_subscribed = receiver.source.consuming or receiver.source.feed.standby
-        # A backup of a service that was ready must show what a restore loses. So the receiver must
-        # have recorded its streams in the Inbox.
+        # The worker is ready only once the receiver has recorded its streams in the Inbox. Then a
+        # restore of any backup from a ready service can detect the messages that it has lost.
         if not (is_subscribed and receiver.has_checked_for_gaps):
             return f"the service doesn't consume from {queue}"
         return None
 
     def check_not_hung(self) -> None:
-        """Raise `Unfinished` if only a new process can help: a thread can't be cancelled."""
+        """Raise `Unfinished` if calls are hung. A thread can't be cancelled, so only a new process
+        helps.
+        """
         ages = self._ages()
         all_hung = len(ages) >= self.concurrency and min(ages) > _ALL_HUNG
         looks_hung = all_hung or max(ages, default=0) > _ONE_HUNG
@@ -108,8 +117,9 @@ class QueueWorker:
         return [call for call in calls if call.in_transaction]
 
     def _ages(self) -> list[float]:
-        """Return how many timeouts each call in a transaction has taken. Calls that wait for a
-        connection are left out."""
+        """Return the age of each call in a transaction, as a multiple of the handler's timeout.
+        Calls that wait for a connection are left out.
+        """
         now = clock.source.monotonic()
         starts = map(self._caller.timeout_start, self.calls_in_transaction())
         return [(now - start) / self.handler.timeout for start in starts if start <= now]
@@ -123,7 +133,8 @@ class QueueWorker:
     async def run(self, client: Client) -> None:
         """Receive until `stop`."""
         handler = self.handler
-        # The broker doesn't tell a client whether another's group or exchange exists.
+        # Another client may not have created the group or the exchange yet. The broker answers
+        # `AccessRefused` for a missing one too, so we retry that error.
         also = (AccessRefused,) if handler.is_group or handler.binding else ()
         try:
             await retrying(f"the queue {handler.queue}", partial(self._receive, client), also=also)
@@ -187,7 +198,7 @@ class QueueWorker:
             with self._database.inbox() as inbox:
                 self._run_receiver(sync.Client(loop, client), loop, inbox, self._caller.dispatch)
         finally:
-            django_connections.close_all()  # this thread ends
+            django_connections.close_all()  # this thread is about to end
 
     def _run_receiver(
         self, client: Client | sync.Client, loop: BorrowedLoop, inbox: Any, dispatch: Any
@@ -195,7 +206,8 @@ class QueueWorker:
         """Create the receiver and run it. For an async client, return the coroutine to await."""
         handler = self.handler
         prefetch = max(SERVICE_PREFETCH, 2 * handler.batch) * self.concurrency
-        # The receiver refuses without a receipt, so it lets through all that an Outbox can send.
+        # The receiver refuses an oversized message without a receipt. So it must accept anything
+        # that an Outbox can send, and the call applies the handler's `max_size`.
         largest = max(handler.max_size, SERVICE_MAX_SIZE)
         receiver = self._receiver = client.receiver(
             handler.queue,
@@ -204,7 +216,7 @@ class QueueWorker:
             senders=handler.senders,
             routes=handler.routes,
             max_size=largest,
-            max_payload=largest,  # a file would have the plaintext
+            max_payload=largest,  # never write a payload to a file, which would hold plaintext
             exclusive=handler.key is not None,
             whole_stream=True,
             on_gap=self._count_gap,

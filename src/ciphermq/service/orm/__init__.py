@@ -1,1 +1,1 @@
-"""What a service does with Django, SQLAlchemy and Flask, on SQLite and on PostgreSQL alike."""
+"""Integrates a service with Django, SQLAlchemy and Flask, on both SQLite and PostgreSQL."""

@@ -1,13 +1,15 @@
-"""A session's commit listeners, while the session's commits are only savepoints.
+"""Controls a SQLAlchemy session's commit listeners while the session's commits only release
+savepoints.
 
-`after_commit` waits for the real commit. So does a commit's `after_transaction_end`, in which an
-application may drop the work that it has deferred. `session_notes` protects that work from the
+`after_commit` is deferred until the real commit. So is the `after_transaction_end` of a commit,
+because an application may drop its deferred work there. `session_notes` protects that work from the
 other listeners.
 
 A common pair of listeners notes the changed objects in `before_commit`, and acts on that note in
-`after_commit`. A further `before_commit` would replace the note. So without further changes, a
-commit of ours calls no listener, and the application's own leaves out those that keep such a note
-in the session. Others may have work that we can't see.
+`after_commit`. A second `before_commit` would replace the note. So if nothing has changed since the
+last one, a commit that we make calls no listener. A commit that the application makes skips the
+listeners that keep such a note in the session, and calls the others, which may have work that we
+can't see.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ class CommitListeners:
 
     def __init__(self, session: Any) -> None:
         self.is_over = False
-        """Whether the real commit has come."""
+        """Whether the real transaction has been committed or rolled back."""
         self._session = session
         self._before = _StandIn(self, session, "before_commit", lambda _: self._before_commit())
         self._after = _StandIn(self, session, "after_commit", self._savepoint_released)
@@ -42,10 +44,12 @@ class CommitListeners:
         self._notes = SessionNotes(session)
         self._own_savepoints: WeakSet[Any] = WeakSet()
         self._committing: object = None
-        """The session's outermost transaction that has committed last."""
+        """The session's outermost transaction that has most recently committed."""
         self._watchers: dict[str, Callable[..., None]] = {}
         self._noted_info: object = None
-        """The session's `info` after the last `before_commit`; None: there was none."""
+        """The `_outline` of the session's `info` after the last `before_commit`, or None before the
+        first.
+        """
         self._noted_new: list[object] = []
         self._noted_deleted: list[object] = []
         self._note_takers: list[object] = []
@@ -55,7 +59,7 @@ class CommitListeners:
         self._has_written = False
 
     def has_after_commit(self) -> bool:
-        """Whether `after_commit` would run code of the application's."""
+        """Return whether `after_commit` would run code of the application's."""
         return _has_applications(self._after.listeners)
 
     def after_commit(self) -> None:
@@ -70,7 +74,8 @@ class CommitListeners:
     def after_rollback(self) -> None:
         """Tell the listeners that the real transaction has undone the session's commits.
 
-        Otherwise a later session could do the work that was deferred outside this session.
+        Otherwise a later session could carry out deferred work that the application keeps outside
+        this session.
         """
         self.is_over = True
         session = self._session
@@ -94,13 +99,15 @@ class CommitListeners:
             self._watch()
 
     def hand_over(self) -> None:
-        """Leave `after_commit` to the application's own commit, which can't get lost notes back."""
+        """Leave `after_commit` to the application's own commit. That commit can't restore lost
+        notes, so warn if any were lost.
+        """
         if any(commit.lost for commit in self._notes.take()):
             _warn_once(self._session.__class__)
 
     @contextmanager
     def own_commit(self) -> Iterator[None]:
-        """A block whose commits the application has not asked for."""
+        """Mark the commits in the block as ours, which the application has not asked for."""
         former = self._is_own_commit
         self._is_own_commit = True
         try:
@@ -109,7 +116,8 @@ class CommitListeners:
             self._is_own_commit = former
 
     def before_savepoint(self) -> bool:
-        """Show the listeners the pending objects, which a savepoint of ours is about to flush.
+        """Call the `before_commit` listeners if objects are pending, since a savepoint of ours is
+        about to flush those objects.
 
         Returns whether the listeners were called.
         """
@@ -119,7 +127,7 @@ class CommitListeners:
         return is_needed
 
     def restore(self) -> None:
-        """Leave the session as it was."""
+        """Give the session its original listeners back."""
         self._session.dispatch.after_commit = self._after.listeners
         self._session.dispatch.before_commit = self._before.listeners
         if self._end is not None:
@@ -150,7 +158,8 @@ class CommitListeners:
     def _check_end_of_savepoint(self) -> None:
         """Warn if a listener for the end of our savepoint may drop work that we can't restore.
 
-        That listener can't wait for the real commit, because it may keep a stack of savepoints.
+        We can't defer that listener until the real commit, because it may keep a stack of
+        savepoints.
         """
         is_protected = not self._notes.commits or self._notes.are_in_session()
         if not is_protected and _has_applications(self._end_listeners()):
@@ -237,7 +246,8 @@ class CommitListeners:
                 import_module("sqlalchemy.event").listen(self._session, name, watcher)
 
     def _flushed(self, session: Any, _context: object) -> None:
-        if self._is_flush_noted:  # the commit's own flush, whose listeners may keep notes too
+        # This is the commit's own flush, whose listeners may add notes too.
+        if self._is_flush_noted:
             self._noted_info = _outline(session.info)
         else:
             self._has_written = True
@@ -263,7 +273,9 @@ class CommitListeners:
             self._check_notes([dispatch.after_transaction_create, dispatch.after_begin])
 
     def _check_notes(self, events: list[Any]) -> None:
-        """Look for work that the listeners of these events have dropped, or may have dropped."""
+        """Record the work that listeners of these events have dropped, and warn if they may have
+        dropped work that we can't see.
+        """
         if self._notes.commits and any(map(_has_applications, events)):
             self._notes.notice_losses()
             if not self._notes.are_in_session():
@@ -285,27 +297,31 @@ class _StandIn:
         self._instead(*arguments)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.listeners, name)  # for `event.listen` on this session
+        return getattr(self.listeners, name)  # lets `event.listen` work on this session
 
 
 def listeners_of(session: Any) -> CommitListeners | None:
-    """None unless the session is in a block of a service's."""
+    """Return the session's `CommitListeners`, or None if the session is not inside a service's
+    transaction.
+    """
     found = session.dispatch.before_commit
     return found.owner if isinstance(found, _StandIn) else None
 
 
 def _has_applications(listeners: Any) -> bool:
-    """Whether one of an event's listeners is not CipherMQ's own."""
+    """Return whether one of an event's listeners is not CipherMQ's own."""
     return any(not str(getattr(it, "__module__", "")).startswith("ciphermq.") for it in listeners)
 
 
 def _values_in(session: Any) -> dict[int, object]:
-    """The values of its `info` and of its attributes, by their ids."""
+    """Return the values in the session's `info` and attributes, by their ids."""
     return {id(each): each for each in (*session.info.values(), *vars(session).values())}
 
 
 def _holds(value: Any, ids: set[int], depth: int = 4) -> bool:
-    """Whether one of these objects is in nested collections."""
+    """Return whether `value` is, or contains in nested collections, an object whose id is in
+    `ids`.
+    """
     identity_set = import_module("sqlalchemy.util").IdentitySet  # the class of `session.new`
     if depth and isinstance(value, dict | list | set | tuple | identity_set):
         items = (*value, *value.values()) if isinstance(value, dict) else value
@@ -314,7 +330,9 @@ def _holds(value: Any, ids: set[int], depth: int = 4) -> bool:
 
 
 def _outline(info: dict[object, Any]) -> object:
-    """Changes when the application leaves work for its listeners in a session's `info`."""
+    """Return a summary of a session's `info` that changes when the application adds work for its
+    listeners.
+    """
     return {
         key: (id(value), len(value) if isinstance(value, list | set | dict) else 0)
         for key, value in info.items()
@@ -324,7 +342,7 @@ def _outline(info: dict[object, Any]) -> object:
 
 @cache
 def _warn_once(_sessions: object) -> None:
-    """Each `sessionmaker` has a class of its own."""
+    """Warn once for each class of sessions. Each `sessionmaker` has a class of its own."""
     _log.warning(
         "a session goes on after its `commit()`, but `after_commit` waits for the service's real "
         "commit. If another listener drops or replaces the deferred work meanwhile, it is lost",

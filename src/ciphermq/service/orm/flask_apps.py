@@ -9,22 +9,24 @@ from ciphermq.errors import UsageError
 
 
 def is_extension(value: object) -> bool:
-    """Whether it is Flask-SQLAlchemy's `db`."""
+    """Return whether `value` is Flask-SQLAlchemy's `db`."""
     return isinstance(value, getattr(sys.modules.get("flask_sqlalchemy"), "SQLAlchemy", ()))
 
 
 def current() -> Any:
-    """The application whose context is active, or None."""
+    """Return the application whose context is active, or None."""
     proxy = getattr(sys.modules.get("flask"), "current_app", None)
     return proxy._get_current_object() if proxy else None  # noqa: SLF001 - it is documented
 
 
 def app_and_engine(extension: Any) -> tuple[Any, Any]:
-    """The current application of Flask-SQLAlchemy's `db`, or else its newest, with its engine.
+    """Return the current application of Flask-SQLAlchemy's `db`, or else its newest, with its
+    engine.
 
-    A program makes one application, and a test suite makes one after another.
+    The newest is the right choice, since a program creates one application and a test suite creates
+    one after another.
     """
-    # Nothing public lists the applications.
+    # Flask-SQLAlchemy has no public way to list its applications.
     engines = getattr(extension, "_app_engines", {})
     if (app := current()) is not None and app.extensions.get("sqlalchemy") is extension:
         binds = extension.engines

@@ -1,7 +1,8 @@
 """Makes a `scoped_session`, such as Flask's `db.session`, stand for a handler's session.
 
-Storing that session in the present scope would not be enough. A helper that pushes an application
-context of its own, or calls `remove`, would get a new session, which commits at each attempt.
+Storing the handler's session in the current scope would not be enough. A function that pushes an
+application context of its own, or calls `remove`, would get a new session, which would commit at
+each delivery attempt.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _installing = threading.Lock()
 
 
 class GlobalSession:
-    """The scope of one call."""
+    """Redirects a `scoped_session` to the handler's session during one call."""
 
     def __init__(self, scoped: Any, app: Any) -> None:
         with _installing:
@@ -29,12 +30,14 @@ class GlobalSession:
         self._context = nullcontext() if app is None else app.app_context()
 
     def for_next_call(self) -> GlobalSession:
-        """A scope that shares nothing with this one."""
+        """Return a `GlobalSession` for the next call, with a fresh application context."""
         return GlobalSession(self._scoped, self._app)
 
     @contextmanager
     def serving(self, session: object) -> Iterator[None]:
-        """A block in the application's context, in which the global session is `session`."""
+        """Make the global session be `session` during the block, inside Flask's application context
+        if there is one.
+        """
         variable = self._scoped.registry.served
         former = variable.get()
         served = {thread_and_task(): session}
@@ -43,7 +46,7 @@ class GlobalSession:
             with self._context:
                 yield
         finally:
-            served.clear()  # for copies of the context
+            served.clear()  # copies of the context still refer to this dict
             variable.set(former)
 
 
@@ -54,7 +57,9 @@ class _Registry:
         self.served: ContextVar[dict[object, object] | None] = ContextVar(
             "ciphermq_session", default=None
         )
-        """The session, by its owner: other threads and tasks can't share its connection."""
+        """The handler's session, keyed by its thread and task, because no other may share its
+        connection.
+        """
         self._original = original
 
     def _session(self) -> object:

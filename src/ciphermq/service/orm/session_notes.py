@@ -30,7 +30,9 @@ _DEPTH: Final = 4
 """The levels of nested dictionaries that are copied. A dictionary can contain itself."""
 
 _classes_with_work: WeakSet[type] = WeakSet()
-"""The classes of the sessions that have had a note with work. Each `sessionmaker` has its own."""
+"""The session classes in which a note with work has been seen. Each `sessionmaker` has its own
+class.
+"""
 
 
 @dataclass
@@ -82,7 +84,9 @@ class SessionNotes:
                 last.lost[place] = lost
 
     def are_in_session(self) -> bool:
-        """Whether a commit of such a session has shown that the application keeps work in it."""
+        """Return whether the application is known to keep its deferred work in sessions of this
+        class.
+        """
         return type(self._session) in _classes_with_work or bool(self.commits[-1].lost)
 
     def take(self) -> list[SavedCommit]:
@@ -101,7 +105,9 @@ class SessionNotes:
 
     @contextmanager
     def as_at(self, commit: SavedCommit) -> Iterator[None]:
-        """Give the session a commit's lost notes, and hide later commits' notes, for a block."""
+        """During the block, restore a commit's lost notes to the session, and hide the notes of
+        later commits.
+        """
         if not commit.lost:
             yield
             return
@@ -143,14 +149,16 @@ def _own_attributes() -> frozenset[str]:
 
 
 def _is_in(inner: Any, outer: Any) -> bool:
-    """Whether a transaction is `outer` or a part of it. None stands for the real transaction."""
+    """Return whether the transaction `inner` is `outer` or nested in it. None stands for the real
+    transaction.
+    """
     while inner is not None and inner is not outer:
         inner = inner.parent
     return inner is outer
 
 
 def _adds_work(later: SavedCommit, earlier: SavedCommit) -> bool:
-    """Whether a commit has notes that the call for the commit before it would not see."""
+    """Return whether `later` has notes that the `after_commit` call for `earlier` would not see."""
     return any(
         _has_work(value if place in earlier.lost else _without(value, earlier.notes.get(place)))
         for place, value in later.notes.items()
@@ -174,7 +182,7 @@ def _is_mutable_collection(kind: type) -> bool:
 
 
 def _has_work(value: Any, depth: int = _DEPTH) -> bool:
-    """Whether a note is more than an empty collection, None or False."""
+    """Return whether a note holds any work, unlike an empty collection, None or False."""
     if isinstance(value, dict) and depth:
         return any(not _is_collection(it) or _has_work(it, depth - 1) for it in value.values())
     if _is_collection(value):

@@ -1,7 +1,8 @@
 """SQLAlchemy's `Session` in a service, where its `commit` and `rollback` work as savepoints.
 
-The service begins and commits on a `Connection`, and the session joins that. An `AsyncSession` runs
-the same code on its blocking session, in a greenlet, as SQLAlchemy runs its own.
+The service begins and commits on a `Connection`, and the session joins that transaction. For an
+`AsyncSession`, the same code runs on its blocking session in a greenlet, as SQLAlchemy's own code
+does.
 """
 
 from __future__ import annotations
@@ -63,7 +64,8 @@ class BorrowedSession(BorrowedConnection):
         with self._as_global():
             try:
                 yield self._db
-                # SQLAlchemy too calls the listeners before it expires the objects.
+                # Keep the objects loaded for the deferred `after_commit`. SQLAlchemy too calls
+                # those listeners before it expires the objects.
                 session.expire_on_commit = False
                 with self._listeners.own_commit():
                     session.commit()
@@ -85,7 +87,7 @@ class BorrowedSession(BorrowedConnection):
             type(self._session).close(self._session)
 
     def failed(self) -> None:
-        if self._last_part is not None:  # a call with hooks is the last of its transaction
+        if self._last_part is not None:  # only the last call of a transaction can have hooks
             self._last_part.failed()
         if self.has_hooks() and not self._listeners.is_over:
             with suppress(Exception), self._as_global():
@@ -117,7 +119,8 @@ class BorrowedSession(BorrowedConnection):
 
 @contextmanager
 def _savepoint(session: Any, listeners: CommitListeners) -> Iterator[None]:
-    # The session's own `commit` and `rollback` would end the block's savepoint too.
+    # The session's own `commit` and `rollback` would end this block's savepoint too. So during the
+    # block they are replaced by functions that only end an inner savepoint.
     former = session.commit, session.rollback
     has_notes = listeners.before_savepoint()
     with ExitStack() as ending, listeners.begin_savepoint() as block:
@@ -146,9 +149,10 @@ def _savepoint(session: Any, listeners: CommitListeners) -> Iterator[None]:
 
 
 def continuing(db: Any) -> AbstractContextManager[Any] | None:
-    """A block on the application's own session, whose commits wait for the block's end.
+    """Return a block that continues the application's own session, and defers its commits until the
+    block's end.
 
-    None if the session can commit nothing more, as in its `after_commit` listener.
+    Returns None if the session can commit nothing more, as inside its `after_commit` listener.
     """
     session = getattr(db, "sync_session", db)
     listeners = listeners_of(session)
@@ -169,7 +173,7 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
             raw.in_transaction or session.new or session.dirty or session.deleted
         )
         read_ahead_on(connection)
-        begin_as_a_write_would(raw)  # or the end of the savepoint would commit
+        begin_as_a_write_would(raw)  # or releasing the savepoint would commit
     listeners = enclosing or CommitListeners(session)
     try:
         with _savepoint(session, listeners):
@@ -182,7 +186,9 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
         if is_outermost:
             with listeners.own_commit():
                 session.commit()
-            listeners.after_commit()  # inside the commit, they could load no expired attribute
+            # Call the listeners after the commit, since inside it they could not load expired
+            # attributes.
+            listeners.after_commit()
         elif enclosing is None:
             listeners.hand_over()
     finally:
@@ -193,28 +199,32 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
 def _join(session: Any, connection: Any) -> None:
     """Make the session use `connection`, and savepoints in place of its own transactions."""
     if options := getattr(session, "execution_options", None):
-        if not connection.in_transaction():  # otherwise its first session has set them
+        # otherwise the transaction's first session has set them
+        if not connection.in_transaction():
             connection.execution_options(**options)
         rest = {name: value for name, value in options.items() if name not in _OF_TRANSACTION}
         session.execution_options = type(options)(rest)
     session.join_transaction_mode, session.autobegin = "create_savepoint", True
     engine, get_bind = connection.engine, session.get_bind
 
-    # Not `bind`: a session's `binds`, or its own `get_bind`, may name the same engine.
+    # We wrap `get_bind` instead of setting `bind`, because a session's `binds`, or its own
+    # `get_bind`, may name the same engine.
     def joined_bind(*args: Any, **kwargs: Any) -> Any:
         bind = get_bind(*args, **kwargs)
         return connection if bind is engine else bind
 
     session.get_bind = joined_bind
-    # A rollback here would drop sends and writes of a handler that then counts as done.
+    # Closing the session would roll back the handler's writes and sends, although the message then
+    # counts as done. So `close` and `reset` do nothing.
     session.close = session.reset = lambda: None
 
 
 class _LateTransaction:
-    """The real transaction outside a handler, which the session begins and takes for its own.
+    """The real transaction of a `Service.transaction` outside a handler. It begins only when the
+    session begins, and the session takes it for its own.
 
-    So its first statement can still choose the isolation level. Until the session's first `commit`,
-    its `rollback` undoes everything, and needs no savepoint.
+    That way the session's first statement can still choose the isolation level. Until the session's
+    first `commit`, its `rollback` undoes everything, and needs no savepoint.
     """
 
     def __init__(self, connection: Any, begin: Begin) -> None:

@@ -1,8 +1,8 @@
-"""What an ORM's object stands for at present.
+"""Resolves the ORM object given as a service's `database` to its current connections or engine.
 
-A service is made at import, when Django may have no settings and an application factory has made no
-engine. Tests then replace both. As in `client.database.drivers`, an object is recognised by the
-package of its class.
+A service is created at import, when Django may have no settings yet, and an application factory has
+not made its engine. Tests also replace both later. As in `client.database.drivers`, an object is
+recognised by the package of its class.
 """
 
 from __future__ import annotations
@@ -34,16 +34,17 @@ class DjangoSource:
     is_async = False
 
     def connection(self) -> Any:
-        """This thread's connection, which may not be open."""
+        """Return this thread's connection, which may not be open."""
         return import_module("django.db").connections[self.alias]
 
     def connect(self) -> AbstractContextManager[Any]:
-        """This thread's connection, which stays open after the block."""
+        """Open this thread's connection, and return a block that yields it and leaves it open."""
         connection = self.connection()
         is_new = connection.connection is None
         connection.ensure_connection()
         if is_new and connection.settings_dict["CONN_MAX_AGE"] != 0:
-            # A full pooler delays the first statement, and that wait must count as the login's.
+            # A full pooler accepts the login, but delays the first statement. Run one now, so that
+            # this wait counts as part of connecting.
             connection.is_usable()
         return nullcontext(connection)
 
@@ -52,7 +53,9 @@ class DjangoSource:
         return BorrowedDjangoConnection(connection)
 
     def check(self, *, is_async: bool) -> None:
-        """Raise `UsageError` if such a function can't have a transaction."""
+        """Raise `UsageError` if a function of this kind, async or plain, can't have a
+        transaction.
+        """
         if is_async:
             raise UsageError(
                 "Django has no transactions in asynchronous code: remove `async`, and call such a "
@@ -65,7 +68,7 @@ class DjangoSource:
             )
 
     def scope_transaction(self) -> None:
-        """Django has no session to continue."""
+        """Return None, because Django has no session that a transaction could continue."""
 
 
 @dataclass(frozen=True)
@@ -96,11 +99,13 @@ class AlchemySource:
 
     @property
     def is_two_phase(self) -> bool:
-        """Whether a session must begin its transaction itself."""
+        """Whether the sessions use two-phase commit, and so must begin their transactions
+        themselves.
+        """
         return bool(getattr(self.sessions, "kw", {}).get("twophase"))
 
     def connect(self) -> Any:
-        """A block with a connection from the engine's pool."""
+        """Return a block that yields a connection from the engine's pool."""
         if self.bind is not self.engine:
             raise UsageError(
                 "the sessions are bound to one connection, which a service's threads can't share: "
@@ -116,13 +121,16 @@ class AlchemySource:
         return BorrowedSession(connection, self.sessions, scope)
 
     def check(self, *, is_async: bool) -> None:
-        """Raise `UsageError` if such a function can't have a transaction."""
+        """Raise `UsageError` if a function of this kind, async or plain, can't have a
+        transaction.
+        """
         if is_async != self.is_async:
             kind, remedy = ("asynchronous", "add") if self.is_async else ("blocking", "remove")
             raise UsageError(f"the service's engine is {kind}: {remedy} `async`")
 
     def scope_transaction(self) -> AbstractContextManager[Any] | None:
-        """`Service.transaction` on the global session, if the caller has one, as a view does.
+        """Return the block for `Service.transaction` on the caller's global session, such as a
+        view's. Return None if the caller has no such session.
 
         Another session would lack the caller's objects, and would wait for the caller's locks.
         """
@@ -139,7 +147,9 @@ OrmSource = DjangoSource | AlchemySource
 
 
 def is_orm(where: object) -> bool:
-    """Whether `source_of` knows this kind of object. This reads none of the ORM's settings."""
+    """Return whether `source_of` supports this kind of object, without reading the ORM's
+    settings.
+    """
     if failures.library(where) == "sqlalchemy":
         return any(hasattr(where, name) for name in ("pool", "kw", "session_factory"))
     return django_alias(where) is not None or flask_apps.is_extension(where)
@@ -167,7 +177,8 @@ def _of_scoped(scoped: Any, extension: Any) -> AlchemySource:
     if not flask_apps.is_extension(extension):
         return AlchemySource(_bind_of(sessions), sessions, scoped, flask_apps.current())
     app, engine = flask_apps.app_and_engine(extension)
-    # A test may have replaced `db.session` by plain sessions, which ask no extension.
+    # A test may have replaced `db.session` by plain sessions, which have their own engine and
+    # ignore the extension's.
     return AlchemySource(engine if "db" in options else _bind_of(sessions), sessions, scoped, app)
 
 
@@ -185,20 +196,22 @@ def _bind_of(sessions: Any) -> Any:
 
 
 def django_alias(where: object) -> str | None:
-    """The alias of Django's connection; None for any other object."""
+    """Return the alias of a Django connection, or None for any other object."""
     if failures.library(where) != "django":
         return None
     return private_attributes.django_alias(failures.unwrapped(where))
 
 
 def orm_connection(db: Any) -> Any:
-    """The connection of SQLAlchemy's blocking session; otherwise `db` itself."""
+    """Return the connection of `db` if it is a blocking SQLAlchemy session, and otherwise `db`
+    itself.
+    """
     is_session = failures.library(db) == "sqlalchemy" and hasattr(db, "query")
     return db.connection() if is_session else db
 
 
 def sqlite_connection(db: Any) -> sqlite3.Connection:
-    """The driver's connection under an ORM's session or connection. Raises `UsageError`."""
+    """Return the `sqlite3` connection under an ORM's session or connection. Raises `UsageError`."""
     found = orm_connection(db)
     if django_alias(found) is not None:
         found.ensure_connection()

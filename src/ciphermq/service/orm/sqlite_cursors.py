@@ -35,7 +35,9 @@ class ReadAheadCursor:
         """The rows that were read ahead, or None while SQLite still has them."""
 
     def read_ahead(self) -> None:
-        """End the query in SQLite. An error waits until the application has reached its row."""
+        """Read all remaining rows, which ends the query in SQLite. An error is raised only when the
+        application reaches the failing row.
+        """
         if self._rows is not None:
             return
         rows: deque[Any] = deque()

@@ -1,7 +1,7 @@
-"""Warns when an application's own session of SQLAlchemy is closed with a send in it.
+"""Warns when an application closes its own SQLAlchemy session without committing a send.
 
-A route that calls a function which commits, and sends afterwards, loses the message without any
-error: its dependency closes the session, and that rolls back.
+Suppose that a route calls a function which commits, and sends a message afterwards. The route's
+dependency then closes the session, which rolls back, and the message is lost without any error.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ def note_send(db: Any) -> None:
     if hasattr(db, "get_bind"):
         session = db() if hasattr(db, "registry") else db  # a `scoped_session`
         session = getattr(session, "sync_session", session)
-        # A service's own session, or one that is bound to a connection, may not be what commits.
+        # Skip a service's own session, and a session bound to a connection: something other than
+        # that session may commit.
         if "get_bind" not in vars(session) and not hasattr(session.bind, "in_transaction"):
             _listen()
             session.info[_HAS_SEND] = True
@@ -38,7 +39,9 @@ def _listen() -> None:
 
 
 def note_decision(session: Any) -> None:
-    """The listener for a commit or a rollback."""
+    """Stop watching a session whose outermost transaction was explicitly committed or rolled
+    back.
+    """
     if not session.in_nested_transaction():
         session.info.pop(_HAS_SEND, None)
 

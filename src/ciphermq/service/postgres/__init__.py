@@ -1,1 +1,3 @@
-"""A service's database in PostgreSQL. It is imported late, since its drivers are slow to load."""
+"""A service's database in PostgreSQL. It is imported only when needed, since its drivers load
+slowly.
+"""

@@ -1,4 +1,4 @@
-"""The database, the schema and the role that the application's connections really have.
+"""Finds out which database, schema and role the application's connections really use.
 
 A pool's hook, an engine's listener or a signal of Django's may set them after the login. If our own
 connections lacked them, handlers would write to one Outbox and the relay would read another.
@@ -28,7 +28,7 @@ _SESSION: Final = (
 
 
 class ApplicationSession(NamedTuple):
-    """What one of the application's connections has."""
+    """The database, role and schemas that one of the application's connections uses."""
 
     database: str
     role: str
@@ -38,11 +38,13 @@ class ApplicationSession(NamedTuple):
 
     @property
     def settings(self) -> dict[str, str]:
-        """What our own connections adopt."""
+        """The settings that the service's own connections must copy."""
         return {"role": self.role, "search_path": self.search_path}
 
     def check_same_database(self, read: Callable[[Operation[Rows]], Rows], place: str) -> None:
-        """Raise `UsageError` unless our own connection, on which `read` runs, leads there."""
+        """Raise `UsageError` unless our own connection, on which `read` runs, is to the same
+        database.
+        """
         if read(query(_DATABASE)) != [(self.database,)]:
             raise UsageError(
                 f"the application's connections lead to another database than their pool's "
@@ -52,17 +54,17 @@ class ApplicationSession(NamedTuple):
 
 
 def session_on(db: object) -> ApplicationSession:
-    """Ask a blocking connection."""
+    """Query the session of a blocking connection."""
     return ApplicationSession(*APPLICATION.ask(db, _SESSION)[0])
 
 
 async def session_on_async(db: object) -> ApplicationSession:
-    """Ask an asynchronous connection."""
+    """Query the session of an asynchronous connection."""
     return ApplicationSession(*(await APPLICATION.ask_async(db, _SESSION))[0])
 
 
 def borrowed_session(pool: Any) -> ApplicationSession:
-    """Ask a connection of a blocking pool."""
+    """Borrow a connection from a blocking pool, and query its session."""
     with _explained(), ExitStack() as stack:
         stack.enter_context(django_connections.as_in_request())
         borrowed = stack.enter_context(pool.borrow())
@@ -73,7 +75,7 @@ def borrowed_session(pool: Any) -> ApplicationSession:
 
 
 async def borrowed_session_async(pool: Any) -> ApplicationSession:
-    """Ask a connection of an asynchronous pool."""
+    """Borrow a connection from an asynchronous pool, and query its session."""
     with _explained():
         async with pool.borrow_async() as borrowed:
             bare = await session_on_async(borrowed.connection)
@@ -83,7 +85,10 @@ async def borrowed_session_async(pool: Any) -> ApplicationSession:
 
 
 def _checked(bare: ApplicationSession, handlers: ApplicationSession) -> ApplicationSession:
-    """The Inbox's entry is written before a session's listeners have run."""
+    """Return `bare`, or raise `UsageError` if a session's listener removes its schema.
+
+    The Inbox's entry is written on the bare connection, before those listeners have run.
+    """
     if bare.schemas[:1] and bare.schemas[0] not in handlers.schemas:
         raise UsageError(
             f"a listener of SQLAlchemy's session removes the schema {bare.schemas[0]} from the "
@@ -99,5 +104,5 @@ def _explained() -> Iterator[None]:
         yield
     except CipherMQError:
         raise
-    except Exception as error:  # of the pool, its hooks or its driver
+    except Exception as error:  # from the pool, its hooks or its driver
         raise failures.explained_login(error, TABLES, "the application's pool") from error

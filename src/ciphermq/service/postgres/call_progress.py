@@ -1,4 +1,4 @@
-"""How far a call's transaction in PostgreSQL has come, which decides what an error means."""
+"""Tracks how far a call's transaction in PostgreSQL has got, which decides what an error means."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ends the statement or the transaction of a call that has timed out."""
+"""Cancels the statement, or closes the connection, of a call that has timed out."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ from ciphermq.service.database import cancellable
 from ciphermq.transport import sockets
 
 _CANCELLATION: Final = 0.25
-"""Seconds for a cancelled task to cancel its statement and to roll back."""
+"""Seconds that a cancelled task gets to cancel its statement and roll back, before its connection
+is closed.
+"""
 
 
 @contextmanager
@@ -32,12 +34,13 @@ def disconnecting(call: HandlerCall, borrowed: BorrowedConnection) -> Iterator[N
     raw = borrowed.raw()
     if failures.library(raw) == "asyncpg":
         raw = private_attributes.asyncpg_socket(raw)
-    # A descriptor of our own: the driver's may be closed and reused at any time.
+    # Duplicate the socket, because the driver may close its descriptor at any time, and the number
+    # may be reused.
     own = sockets.duplicate(raw.fileno()) if hasattr(raw, "fileno") else None
 
     def disconnect() -> None:
         if own is not None:
-            with suppress(OSError):  # the block has ended
+            with suppress(OSError):  # the block has ended and closed the socket
                 own.shutdown(socket.SHUT_RDWR)
 
     def after_cancellation() -> None:
@@ -63,7 +66,8 @@ def canceller(
             then()
 
     def cancel() -> None:
-        borrowed.must_discard = True  # a late request must not hit the next message's statement
+        # Discard the connection, or a late cancel request could hit the next message's statement.
+        borrowed.must_discard = True
         in_background(send)
 
     return cancel

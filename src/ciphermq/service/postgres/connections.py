@@ -28,7 +28,7 @@ from ciphermq.service.postgres.own_pool import OwnPool
 
 
 def connections_of(database: Any, slots: CallSlots) -> OwnPool | ApplicationPool:
-    """Raises `UsageError` for something that gives no connections."""
+    """Return the pool for a service's `database`. Raises `UsageError` for an unsupported object."""
     if isinstance(database, str):
         return OwnPool(database, slots)
     if isinstance(database, DjangoSource):
@@ -108,7 +108,7 @@ def _address_of_asyncpg(pool: Any) -> str:
 
 
 class ApplicationPool:
-    """The application's pool or engine. `login` leads our own connections to the same place."""
+    """The application's pool or engine. `login` opens our own connections to the same database."""
 
     is_applications = True
 
@@ -131,7 +131,9 @@ class ApplicationPool:
         self._source = source
 
     def check(self, *, is_async: bool) -> None:
-        """Raise `UsageError` unless it has such connections."""
+        """Raise `UsageError` unless the pool has the kind of connections that `is_async` asks
+        for.
+        """
         if self._source is not None:
             self._source.check(is_async=is_async)
         elif is_async != self.is_async:
@@ -180,7 +182,9 @@ class ApplicationPool:
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
-        """Open a pool that was made at import, before there was an event loop."""
+        """Open psycopg's pool for the block if it is closed, as when it was created at import,
+        before there was an event loop.
+        """
         pool = self._psycopg_pool
         if pool is None or not pool.closed:
             yield
@@ -193,7 +197,9 @@ class ApplicationPool:
 
 
 def _discard(connection: Any) -> Any:
-    """Make the pool replace a connection. Returns what is to be awaited."""
+    """Close a connection so that its pool replaces it. For an asynchronous connection, the result
+    may have to be awaited.
+    """
     if getattr(connection, "vendor", None) and connection.connection is not None:
         connection.connection.close()  # Django's own `close` would return it to its pool
     names = ("invalidate", "terminate", "close")  # SQLAlchemy, asyncpg, the others

@@ -62,7 +62,9 @@ T = TypeVar("T")
 HISTORY_TABLES: Final = TableSet("service", attempt_counts.SCHEMA, failure=InboxError)
 
 _ONE_AT_A_TIME: Final = "SELECT 1 FROM pg_advisory_xact_lock(hashtext('ciphermq service'))"
-"""``CREATE TABLE IF NOT EXISTS`` fails when two replicas race."""
+"""Makes replicas run `on_start` one at a time, since ``CREATE TABLE IF NOT EXISTS`` can fail in a
+race.
+"""
 
 SERVICE_STALE_POOL: Final = 30.0  # limit
 """How long the application's pool may give a service read-only connections while the database has
@@ -89,18 +91,18 @@ class PostgresDatabase(ServiceDatabase):
         self._settings = KnownSettings()
         self._checking_login = threading.Lock()
         self._was_refused = False
-        """Whether the pool's last login was wrong, although our own was right."""
+        """Whether the pool's last login was refused as wrong, although our own login worked."""
         self._is_adopted = not self._pool.is_applications
-        """Whether our own connections are known to have the schema of the application's."""
+        """Whether our own connections are known to use the same schema as the application's."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._most_calls = 0
         self._read_only_since: float | None = None
         self._has_stale_pool = False
         self._opened_outbox: PostgresOutboxStore | None = None
-        """The Outbox, once its tables are there."""
+        """The Outbox, or None until its tables have been created or checked."""
 
     def _outbox(self) -> PostgresOutboxStore:
-        if self._opened_outbox is None:  # threads that race do this twice, which does no harm
+        if self._opened_outbox is None:  # racing threads may both do this, which is harmless
             identity, address = self.identity(), self._pool.login
             remedy = (
                 "a database or a schema of its own, as in ?options=-csearch_path%3DSCHEMA, or "
@@ -110,7 +112,7 @@ class PostgresDatabase(ServiceDatabase):
                 outbox.create_tables()
                 outbox.write(claim_outbox(identity.name, remedy))
                 may_mark = "SELECT 1 WHERE has_table_privilege('ciphermq_outbox_source', 'INSERT')"
-                if outbox.read(query(may_mark)):  # a role that only sends needs no such right
+                if outbox.read(query(may_mark)):  # a role that only sends may lack this privilege
                     outbox.write(rejected_messages.mark_as_services())
             self._opened_outbox = outbox
         return self._opened_outbox
@@ -126,10 +128,10 @@ class PostgresDatabase(ServiceDatabase):
             self._adopt(self._first_session())
         outbox = self._outbox()
         self._inbox.create_tables()
-        self._inbox.close()  # until a handler needs it
+        self._inbox.close()  # free the connection until a handler needs it
         with closing(OwnConnection(self._pool.login, HISTORY_TABLES)) as history:
             history.create_tables()
-            history.run(attempt_counts.prune())  # a missing right shows now
+            history.run(attempt_counts.prune())  # also reveals a missing privilege at the start
             history.run(connection_budget.check_role(self._most_calls))
         if isinstance(self._pool, ApplicationPool):
             connection_budget.check_pool(self._most_calls, self._pool.size())
@@ -141,14 +143,15 @@ class PostgresDatabase(ServiceDatabase):
         except StoreError as error:
             failure = error
         finally:
-            django_connections.close_all()  # this thread ends
-        if failure.temporary:  # psycopg's pool reports a wrong password as a timeout
+            django_connections.close_all()  # `open` runs in a thread that is about to end
+        # psycopg's pool reports a wrong password as a timeout, so we try a login of our own.
+        if failure.temporary:
             self.check_login(None)
         raise failure
 
     def check_login(self, refusal: Exception | None) -> None:
         if not self._checking_login.acquire(blocking=False):
-            return  # another call's login decides
+            return  # another call is already checking the login
         try:
             with closing(OwnConnection(self._pool.login, HISTORY_TABLES)) as new:
                 new.first_schema()
@@ -176,7 +179,8 @@ class PostgresDatabase(ServiceDatabase):
                 self._opened_outbox.close()
 
     def read(self, operation: Operation[T]) -> T:
-        # The caller may be blocking the event loop that an asynchronous pool needs.
+        # Don't borrow from an asynchronous pool here, because the caller may be blocking the event
+        # loop that the pool needs.
         if not (self._is_adopted or getattr(self._pool, "is_async", False)):
             with suppress(CipherMQError):  # the pool may be closed
                 self._adopt(self._borrowed_session())
@@ -280,7 +284,8 @@ class PostgresDatabase(ServiceDatabase):
                         async with inbox.transaction_for_async(borrowed.connection, work):
                             progress.has_begun = True
                             self._read_only_since = None
-                            # After a failure, tasks of the handler may still use the connection.
+                            # If the block fails, tasks that the handler has started may still use
+                            # the connection. So it is discarded unless the block succeeds.
                             borrowed.must_discard = True
                             if is_shared:
                                 shared = PostgresSharedTransaction(
@@ -311,12 +316,15 @@ class PostgresDatabase(ServiceDatabase):
         """Discard the connection of a transaction that could not begin. This method may block."""
         borrowed.must_discard = True
         if isinstance(error, UsageError):
-            # The pool's connections don't suit. End the service: every message would be rejected.
+            # The pool's connections are unsuitable, so every message would be rejected. End the
+            # service instead.
             raise InboxError(str(error)) from error
         self._note_read_only(error)
 
     def _note_read_only(self, error: InboxError) -> None:
-        """Find out whether the application's pool stays with a former primary."""
+        """After a read-only error, check whether the application's pool still connects to a former
+        primary.
+        """
         if not (self._pool.is_applications and failures.is_read_only(error)):
             return
         now = clock.source.monotonic()
@@ -327,8 +335,11 @@ class PostgresDatabase(ServiceDatabase):
         self._has_stale_pool = now - self._read_only_since > SERVICE_STALE_POOL
 
     def _check_pool(self) -> None:
-        """Raise if the application's pool stays with a former primary. The next call does this,
-        because an error that has the pool's error as its context would count as an outage."""
+        """Raise `InboxError` if the application's pool still connects to a former primary.
+
+        We raise at the start of the next call, because an error that has the pool's error as its
+        context would count as an outage.
+        """
         if self._has_stale_pool:
             raise InboxError(
                 f"the application's pool gives read-only connections, although {self._pool.login} "
@@ -339,7 +350,7 @@ class PostgresDatabase(ServiceDatabase):
     def transaction(self, *, alone: bool = False) -> Iterator[Any]:
         self._pool.check(is_async=False)
         with ExitStack() as stack:
-            if alone:  # its thread ends
+            if alone:  # an `on_start` function, whose thread is about to end
                 stack.callback(django_connections.close_all)
             elif self._alchemy and (continued := self._alchemy.scope_transaction()):
                 stack.enter_context(self.waking_relay())
@@ -413,8 +424,12 @@ class PostgresDatabase(ServiceDatabase):
         return asyncio.run_coroutine_threadsafe(borrowed_session_async(pool), self._loop).result()
 
     def _adopt_from_sender(self, session: ApplicationSession) -> None:
-        """In a process that only sends, the pool may have no second connection to lend. And `db`
-        may not be the pool's, so no Outbox is made by its settings: no relay might read that."""
+        """Adopt the settings of the `db` that was passed to a send.
+
+        In a process that only sends, the pool may have no second connection for us to ask. But `db`
+        may not come from the pool, so we never create an Outbox in a schema that only `db` uses:
+        there might be no relay to read it.
+        """
         if session.has_outbox:
             self._adopt(session)
             self._outbox().disconnect()

@@ -25,8 +25,9 @@ from ciphermq.service.orm.sources import DjangoSource
 
 
 class IdleDjangoConnections:
-    """The idle connections. Threads need no lock: a connection belongs to the thread that has
-    popped it."""
+    """Django's idle connections. Threads need no lock, because a connection belongs to the thread
+    that has popped it.
+    """
 
     def __init__(
         self, source: DjangoSource, slots: CallSlots, logins: shortage.ConnectionShortage
@@ -38,11 +39,15 @@ class IdleDjangoConnections:
         """For each of Django's connection objects, the driver's connection and when it became
         idle."""
         self._process = 0
-        """The process in which the service runs. A forked child must not close its connections."""
+        """The id of the process in which the service runs. A forked child must not close the
+        parent's connections.
+        """
 
     @contextmanager
     def holding(self) -> Iterator[None]:
-        """The block of a service's run, in its event loop."""
+        """Keep and expire idle connections during the block, which spans the service's run. Enter
+        it in the event loop.
+        """
         self._process = os.getpid()
         expiring = asyncio.create_task(restarting(self._expire), name="ciphermq pool")
         try:
@@ -59,7 +64,7 @@ class IdleDjangoConnections:
         try:
             yield
         finally:
-            with suppress(Exception):  # the call's outcome stands
+            with suppress(Exception):  # an error here must not change the call's outcome
                 self._put_away(db)
 
     def release(self, age: float = 0.0) -> bool:
@@ -82,14 +87,14 @@ class IdleDjangoConnections:
         alias = self._source.alias
         own = [each for each in django_connections.of_this_thread() if each.alias == alias]
         if own and own[0].connection is not None:
-            # A key function has connected since the last call. That connection replaces the idle
-            # one, so that their number doesn't grow.
+            # A key function has opened a connection in this thread since the last call. That
+            # connection replaces the idle one, so that the number of connections doesn't grow.
             raw.close()
             return None
         private_attributes.move_to_this_thread(db)
         import_module("django.db").connections[alias] = db
         db.connection = raw
-        with suppress(Exception):  # the call then fails to begin
+        with suppress(Exception):  # a broken connection fails again when the call begins
             db.close_if_unusable_or_obsolete()
         return db
 
@@ -97,7 +102,8 @@ class IdleDjangoConnections:
         if db.connection is None or db.in_atomic_block:
             return
         is_persistent = db.settings_dict["CONN_MAX_AGE"] != 0
-        # After a refused login, the database needs the slot more than the next call does.
+        # Close the connection instead of keeping it if a login was refused lately: others need the
+        # database's connection slot more than the next call does.
         if not (is_persistent and self._process and self._slots.limit == math.inf):
             db.close()
             return

@@ -1,4 +1,5 @@
-"""A service's Inbox in PostgreSQL, which leaves a first delivery's lookup to its entry.
+"""A service's Inbox in PostgreSQL. It skips the lookup for a first delivery, because writing the
+Inbox's entry finds any duplicate.
 
 Other receivers can't do that, because their application may use a message without a transaction.
 """
@@ -17,24 +18,29 @@ from ciphermq.protocol.bitmap import Bitmap
 
 
 class ServiceInbox(PostgresInbox):
-    """Looks messages up until an entry has shown that the transactions are not serialisable."""
+    """An Inbox that looks each message up only until a first entry has shown that the transactions'
+    isolation level is not serialisable.
+    """
 
     _has_claimed = False
 
     @property
     def connection(self) -> OwnConnection:
-        """Its own connection. The service counts attempts there too, so that a failed call needs no
-        further connection."""
+        """The Inbox's own connection. The service counts attempts on it too, so that a failed call
+        needs no further connection.
+        """
         return self._own
 
     async def prune_in_steps(self, remember: float) -> AsyncIterator[int]:
         """See `ServiceDatabase.prune_inbox`. This takes no further connection."""
         remember_ms = int(remember * 1000)
-        # First by the former time: a long snapshot may keep the new one from being used yet.
+        # First delete up to the previously stored cut-off, because a long-running snapshot may keep
+        # the new cut-off from being used yet.
         async for count in self._deleting(remember_ms):
             yield count
         await self._own.run_async(tables.forget_before(self._now_ms(), remember_ms))
-        yield 0  # statements that began before it end meanwhile
+        # The caller pauses here, which lets statements that began before the new cut-off end.
+        yield 0
         async for count in self._deleting(remember_ms):
             yield count
 

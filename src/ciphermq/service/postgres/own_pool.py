@@ -1,8 +1,9 @@
-"""The pools that a service makes for PostgreSQL's address: psycopg's connections, and asyncpg's.
+"""The connection pools, for psycopg and asyncpg, that a service creates when it is given
+PostgreSQL's URL.
 
 A connection is reset in the round trip that ends its transaction. Behind a pooler, that is also the
-only moment at which the reset reaches the server's session that has the handler's settings.
-psycopg's own pool would back off for minutes after a long outage.
+only moment at which the reset reaches the server's session that has the handler's settings. We
+don't use psycopg's own pool, which would back off for minutes after a long outage.
 """
 
 from __future__ import annotations
@@ -45,8 +46,9 @@ _KEEPALIVE: Final = (
     "SET LOCAL tcp_keepalives_idle = 30; SET LOCAL tcp_keepalives_interval = 10;"
     " SET LOCAL tcp_keepalives_count = 3"
 )
-"""If this machine fails inside a handler's transaction, that locks the message for the other
-replicas until PostgreSQL notices. By default that takes two hours."""
+"""Makes PostgreSQL notice a dead client within a minute, not the default two hours. If this machine
+fails inside a handler's transaction, the message stays locked for the other replicas until then.
+"""
 
 _RESET: Final = (
     "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; CLOSE ALL; UNLISTEN *;"
@@ -66,8 +68,9 @@ class _Session(PooledSession):
         role = info.local.get("role", "").replace('"', '""')
         settings = _KEEPALIVE + f'; SET LOCAL ROLE "{role}"' * bool(role)
         reset = "; ".join([_RESET, *info.poolers_settings])
-        # A pooler may give each transaction another session, which lacks the prepared statement.
-        # And that statement reads the Inbox, over which serialisable transactions would conflict.
+        # Sending the Inbox's entry together with BEGIN (`may_join`) uses a prepared statement.
+        # Behind a pooler, each transaction may get another session, which lacks that statement. The
+        # statement also reads the Inbox, which would make serialisable transactions conflict.
         super().__init__(settings, reset, may_join=not (info.has_pooler or info.is_serialisable))
         self.server = info.server
         self.pid = pid
@@ -75,7 +78,7 @@ class _Session(PooledSession):
         self.borrowed_at: float | None = None
         self.returned_at = 0.0
         self.socket = sockets.duplicate(descriptor)
-        """A descriptor of our own: the driver's may be closed and reused at any time."""
+        """A duplicate of the socket, because the driver may close its descriptor at any time."""
 
     def borrow(self) -> None:
         self.has_begun = False
@@ -94,7 +97,9 @@ class _Session(PooledSession):
         return not self.has_begun and self.borrowed_for(now) > 3 * SERVICE_SILENT_CONNECTION
 
     def is_quiet(self) -> bool:
-        """Whether it is still open. A server that has ended it has sent its reason."""
+        """Return whether an idle connection is still open. A server that closes a connection sends
+        a reason, which makes the socket readable.
+        """
         poll = select.poll()
         poll.register(self.socket, select.POLLIN)
         return not poll.poll(0)
@@ -110,7 +115,9 @@ class _AsyncpgConnection(asyncpg.Connection):  # type: ignore[misc]
 
 
 class OwnPool:
-    """Keeps connections while the service runs. At other times, each is used once."""
+    """A pool that keeps connections open while the service runs. At other times, each connection is
+    closed after one use.
+    """
 
     is_applications = False
 
@@ -123,14 +130,18 @@ class OwnPool:
         self._idle_async: set[Any] = set()
         self._most_idle = 0
         self._process = 0
-        """The process in which the service runs. A forked child must not use its connections."""
+        """The id of the process in which the service runs. A forked child must not use the parent's
+        connections.
+        """
         self._async_pools: dict[asyncio.AbstractEventLoop, Any] = {}
         self._sessions: set[_Session] = set()
         self._drivers: set[str] = set()
-        """Those that the service's functions need."""
+        """The names of the drivers that the service's functions need."""
 
     def check(self, *, is_async: bool) -> None:
-        """Raise `UsageError` unless it has such connections."""
+        """Raise `UsageError` unless the driver for this kind of function is installed, and note
+        that it is needed.
+        """
         if not is_async and find_spec("psycopg") is None:
             raise NotInstalled(
                 "a plain function on PostgreSQL needs psycopg: install CipherMQ with its extra "
@@ -141,7 +152,8 @@ class OwnPool:
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
         """Keep connections for the time of the block."""
-        for driver in sorted(self._drivers):  # an unknown version ends the service at its start
+        # An unsupported version of a driver must end the service now, at its start.
+        for driver in sorted(self._drivers):
             guard_hooks.hooks_for(driver, import_module(driver).Connection)
         self._most_idle, self._process = size + SERVICE_SPARE_CONNECTIONS, os.getpid()
         pool = self._async_pools[asyncio.get_running_loop()] = await asyncpg.create_pool(
@@ -203,13 +215,14 @@ class OwnPool:
             if pool is None:
                 connection.terminate()
             else:
-                with suppress(Exception):  # the pool has closed it, and the outcome is known
+                # the pool closes the connection then, and the outcome stands
+                with suppress(Exception):
                     await pool.release(connection)
 
     def _note_error(self, session: _Session, error: Exception) -> None:
         """Close this connection and the idle ones after an error that they would all repeat."""
-        # If one connection is read-only, the others lead to the former primary too. And only a new
-        # connection can confirm an error that ends the service.
+        # If one connection is read-only, the others lead to the former primary too. And an error
+        # that ends the service must be confirmed on a new connection.
         is_final = isinstance(error, InboxError) and not error.temporary
         if is_final or failures.is_read_only(error):
             session.interrupt()
@@ -258,7 +271,9 @@ class OwnPool:
         return session.is_reset and len(self._sessions) <= self._slots.limit
 
     async def _keep_async(self, connection: Any) -> None:
-        """In place of asyncpg's own reset, which takes a round trip."""
+        """Mark a returned connection as idle, or have it closed. This replaces asyncpg's own reset,
+        which takes a round trip.
+        """
         if not self._may_keep(connection.ciphermq_session):
             raise asyncpg.InterfaceError("the connection is not kept")  # the pool closes it
         self._idle_async.add(connection)
@@ -285,7 +300,9 @@ class OwnPool:
     # --- connections that go silent -------------------------------------------------------------
 
     async def _watch(self) -> None:
-        """A frozen server, or a proxy before a dead one, still answers TCP's keep-alives."""
+        """Regularly close expired and silent connections. TCP's keep-alives are not enough, because
+        a frozen server, or a proxy in front of a dead one, still answers them.
+        """
         while True:
             await asyncio.sleep(SERVICE_SILENT_CONNECTION / 2)
             self._close_idle(shortage.SERVICE_IDLE_CONNECTION)

@@ -2,7 +2,8 @@
 
 Calls that share a transaction must not inherit each other's settings. ``RESET ALL`` won't do: it
 costs each call a round trip, and drops what a pool's hook has set, such as ``app.region``, which
-PostgreSQL can't list. So settings are restored by name. Each doubt gives `UNKNOWN`.
+PostgreSQL can't list. So settings are restored by name. Whenever the analysis is in doubt, it
+reports `UNKNOWN`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from typing import Final, NamedTuple
 from ciphermq.client.database.guard import code_of
 
 UNKNOWN: Final = "?"
-"""In place of a name: state that can't be restored, such as a temporary table."""
+"""Stands in for a setting's name, and means state that can't be restored, such as a temporary
+table.
+"""
 
 _CACHED_LENGTH: Final = 4096
 _WORD: Final = re.compile(r"\w+")
@@ -44,16 +47,18 @@ _HIDDEN_STATEMENT: Final = re.compile(
     + r"execute\b(?![\s(]*(?:[\w.]*format[\s(]*)?(?:e?'|\$\w*\$)[\s(]*[a-z])",
     re.S,
 )
-"""An ``EXECUTE`` in a function, unless a literal shows how its statement begins."""
+"""Matches an ``EXECUTE`` of dynamic SQL in a function, unless a literal shows how that SQL
+begins.
+"""
 _ALIASES: Final = {"role": "role", "time": "timezone", "sche": "search_path"}
 
 
 class StatementChanges(NamedTuple):
-    """What a statement leaves for the following ones."""
+    """The changes that a statement leaves behind for later statements."""
 
     settings: frozenset[str]
     savepoints: int
-    """Savepoints that it makes, less those that it releases."""
+    """How many savepoints the statement creates, minus how many it releases."""
 
 
 def _names(text: str, sets: re.Pattern[str]) -> set[str]:
@@ -64,10 +69,14 @@ def _names(text: str, sets: re.Pattern[str]) -> set[str]:
 
 
 class SettingChanges:
-    """What statements change in a database with these functions. Threads may share it."""
+    """Tells what a statement changes, given the database's functions. Threads may share this
+    object.
+    """
 
     def __init__(self, functions: Iterable[tuple[str, str, bool]] = ()) -> None:
-        """`functions`: the name and the source of each, and whether something depends on it."""
+        """Analyse the database's `functions`. Each has a name, its source, and whether another
+        object depends on it.
+        """
         changes: dict[str, set[str]] = {}
         words: dict[str, set[str]] = {}
         implicit = set()
@@ -88,13 +97,19 @@ class SettingChanges:
                     changed.append(caller)
         self._functions = {name: names for name, names in changes.items() if names}
         self._always = {each for name in implicit for each in changes[name]}
-        """Triggers, views, defaults and policies call functions that no statement names."""
+        """Settings that any statement may change, because triggers, views, defaults and policies
+        call functions that the statement doesn't name.
+        """
         self.opaque = min((name for name in implicit if UNKNOWN in changes[name]), default="")
-        """One such function whose changes can't be restored."""
+        """The name of an implicitly called function whose changes can't be restored, or empty if
+        there is none.
+        """
         self._cached = lru_cache(maxsize=512)(self._of)
 
     def of(self, statement: str) -> StatementChanges:
-        """An empty `statement` is one whose text is not known."""
+        """Return what `statement` may change. An empty `statement` means that its text is
+        unknown.
+        """
         return (self._cached if len(statement) < _CACHED_LENGTH else self._of)(statement)
 
     def _of(self, statement: str) -> StatementChanges:

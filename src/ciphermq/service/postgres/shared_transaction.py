@@ -1,7 +1,7 @@
-"""Keeps the calls apart that share a transaction in PostgreSQL.
+"""Isolates from each other the handler calls that share a transaction in PostgreSQL.
 
-After a call that has changed settings, they are restored. A call that leaves anything else behind
-is the last of its transaction.
+If a call has changed settings, they are restored before the next call. A call that leaves any other
+state behind is the last of its transaction.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from ciphermq.service.database import HAS_HOOKS, CannotShare, SharedTransaction
 from ciphermq.service.postgres.setting_changes import UNKNOWN, SettingChanges
 
 _MOST_NAMES: Final = 64
-"""Settings that are restored. Text in a statement's literals can look like further ones."""
+"""The most settings that are restored. The list needs a bound, since text in SQL literals can look
+like further settings.
+"""
 
 _UNKNOWN_STATE: Final = (
     "each call may leave state that can't be restored: by DDL, DO, COPY or SET CONSTRAINTS, or by "
@@ -26,7 +28,7 @@ _UNKNOWN_STATE: Final = (
     "into the SQL: text(\"SELECT set_config('app.tenant', :value, true)\")"
 )
 
-# Objects from 16384 on are the application's, and an index finds them.
+# Objects with an oid of 16384 or more are not built in, and an index finds them quickly.
 _DEPENDENCIES: Final = (
     "pg_catalog.pg_depend WHERE refclassid = 'pg_catalog.pg_proc'::regclass AND refobjid >= 16384"
 )
@@ -37,8 +39,9 @@ _BEGIN: Final = f"""
         (SELECT count(*) FROM pg_catalog.pg_depend WHERE refobjid = pg_catalog.pg_my_temp_schema()
             AND refclassid = 'pg_catalog.pg_namespace'::regclass)
 """  # noqa: S608 - constants
-"""The settings' values, a version of the functions and of what depends on them, and the number of
-the session's temporary objects."""
+"""Selects the settings' values, a version of the functions and of what depends on them, and the
+number of the session's temporary objects.
+"""
 _FUNCTIONS: Final = f"""
     SELECT proname::text, CASE WHEN prosrc = '' THEN pg_get_functiondef(oid)
         WHEN prolang IN (SELECT oid FROM pg_catalog.pg_language
@@ -46,7 +49,9 @@ _FUNCTIONS: Final = f"""
         oid IN (SELECT refobjid FROM {_DEPENDENCIES})
     FROM pg_catalog.pg_proc WHERE oid >= 16384
 """  # noqa: S608 - constants
-"""A function in a language that we can't read counts as one that changes everything."""
+"""Selects the application's functions. One in a language that we can't analyse counts as changing
+everything.
+"""
 _DEFERRED: Final = "SELECT 1 FROM pg_catalog.pg_trigger WHERE tgdeferrable AND tgfoid >= 16384"
 _RESTORE: Final = """
     SELECT pg_catalog.set_config(name, value, true)
@@ -62,7 +67,9 @@ class KnownSettings:
     def __init__(self) -> None:
         self.names: tuple[str, ...] = ("role", "search_path")
         self.catalog: tuple[str, SettingChanges, bool] = "", SettingChanges(), False
-        """Its version, its functions, and whether it has deferrable triggers."""
+        """The catalog's version, the analysis of its functions, and whether it has deferrable
+        triggers.
+        """
 
 
 class PostgresSharedTransaction(SharedTransaction):
@@ -82,14 +89,16 @@ class PostgresSharedTransaction(SharedTransaction):
         self._changed: set[str] = set()
         self._savepoints = 0
         self._parts: list[BorrowedConnection] = []
-        """A part for each call, with what is to follow the commit."""
+        """Each call's `part` of the connection, which has the hooks to run after the commit."""
         self._context_of_hooks = Context()
 
     def begin(self) -> Operation[None]:
         """Note the settings with which each call begins."""
         names, catalog = self._known.names, self._known.catalog
         ((values, version, temporary),) = yield Sql(_BEGIN, list(names))
-        if temporary:  # no catalog says which of them are emptied at each commit
+        # The catalog doesn't say which temporary tables are emptied at each commit, so we refuse
+        # all.
+        if temporary:
             raise CannotShare("the connection has temporary tables, which the calls would share")
         if version != catalog[0]:
             changes = SettingChanges((yield Sql(_FUNCTIONS)))
@@ -119,7 +128,9 @@ class PostgresSharedTransaction(SharedTransaction):
             await part.perform_async(self._restore())
 
     def committed_parts(self) -> list[BorrowedConnection]:
-        """The calls' parts, after the commit. This sets the context variables for their hooks."""
+        """Return the calls' parts after the commit, and restore the context variables that their
+        hooks expect.
+        """
         for variable, value in self._context_of_hooks.items():
             variable.set(value)
         return self._parts
@@ -132,9 +143,11 @@ class PostgresSharedTransaction(SharedTransaction):
     def _needs_restoring(self, ended: BorrowedConnection) -> bool:
         self._parts.append(ended)
         self.count += 1
-        if self._savepoints:  # the next call could roll back to one, and undo this call's writes
+        # The next call could roll back to an open savepoint, and so undo this call's writes.
+        if self._savepoints:
             self.ends_because = "each call leaves a savepoint open"
-        if ended.has_hooks():  # they may read a thread's state, which the next call would change
+        # Commit hooks may read thread-local state that the next call would change.
+        if ended.has_hooks():
             self.ends_because = HAS_HOOKS
             self._context_of_hooks = copy_context()
         return bool(self._changed)

@@ -57,8 +57,9 @@ class HandlerCall:
     thread: int | None = None
     """The id of the thread that makes a plain call."""
     cancel_statement: Callable[[], None] | None = None
-    """Makes the database statement fail for which the handler waits. This function doesn't
-    block."""
+    """Cancels the database statement that the handler is waiting for. This function doesn't
+    block.
+    """
 
     def __init__(self, message: Message, key: Hashable, context: contextvars.Context) -> None:
         self.message = message

@@ -1,7 +1,8 @@
 """Retries a message whose transaction has met a serialisation failure or a deadlock.
 
 PostgreSQL asks for such a transaction to be repeated, and the message is not at fault. So the retry
-comes soon, and is no delivery attempt. It has jitter, or the same transactions would meet again.
+comes soon, and counts as no delivery attempt. Its delay has jitter, or the same transactions would
+collide again.
 """
 
 from __future__ import annotations
@@ -16,17 +17,22 @@ from ciphermq.client.receiving.messages import Message, identity_of
 from ciphermq.client.receiving.settlements import Settlement
 
 CONFLICT_RETRIES: Final = 50  # limit
-"""Serialisation failures and deadlocks of one message that a process retries without counting a
-delivery attempt. Later ones count, so that a handler that always conflicts ends its message."""
+"""How many serialisation failures and deadlocks of one message a process retries without counting a
+delivery attempt. Later ones count, so that a message that always conflicts is finally rejected.
+"""
 
 CONFLICT_DELAY_INITIAL: Final = 0.01  # limit
-"""The longest delay after a message's first such conflict. Each further one doubles it."""
+"""The longest delay after a message's first serialisation failure or deadlock. Each further one
+doubles the delay.
+"""
 
 CONFLICT_DELAY_MAX: Final = 1.0  # limit
-"""The longest delay after any such conflict."""
+"""The longest delay after any serialisation failure or deadlock."""
 
 _REMEMBERED: Final = 16_384
-"""Messages whose conflicts are counted. The one that has had none for longest is forgotten."""
+"""The most messages whose conflicts are counted. The message whose last conflict is oldest is
+forgotten first.
+"""
 
 
 class ConflictRetries:
@@ -37,7 +43,9 @@ class ConflictRetries:
         self._backoffs: dict[Hashable, Backoff] = {}
 
     def retry(self, message: Message) -> Settlement | None:
-        """Count a conflict, and return the release. None: it counts as any other failure."""
+        """Count a conflict, and return the settlement that retries the message. Return None if it
+        has had too many, so that this one counts as an ordinary failure.
+        """
         key, new = identity_of(message), Backoff(CONFLICT_DELAY_INITIAL, CONFLICT_DELAY_MAX)
         with self._lock:
             backoff = self._backoffs[key] = self._backoffs.pop(key, new)

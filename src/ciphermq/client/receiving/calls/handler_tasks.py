@@ -19,16 +19,19 @@ _LONGEST_BLOCK: Final = 0.2
 wait would otherwise hold up acks, renewals and signals for a whole batch."""
 
 YIELD_TIME: Final = 0.001
-"""Seconds that the event loop gets after that time. An ack needs more than the one pass of
-`sleep(0)`."""
+"""Seconds for which the slots yield to the event loop. Sending an ack needs more than the single
+pass that `sleep(0)` gives.
+"""
 
 
 class _LoopShare:
-    """Makes all slots yield together. Otherwise their times would add up in one pass."""
+    """Makes all slots yield to the event loop together. Otherwise their blocking times would add up
+    within one pass of the loop.
+    """
 
     def __init__(self) -> None:
         self.busy = 0.0
-        """Seconds in calls that have not waited, since the slots last yielded."""
+        """Seconds spent in calls that never awaited, since the slots last yielded."""
         self._resumed = asyncio.Event()
         self._resumed.set()
 
@@ -59,7 +62,7 @@ async def run_in_tasks(
     share = _LoopShare()
 
     async def work(slot: int) -> None:
-        await asyncio.sleep(0)  # an eager task begins before `tasks` has it
+        await asyncio.sleep(0)  # an eager task would otherwise start before `tasks` is assigned
         task = tasks[slot]
         # A handler may have swallowed the cancellation that was to end this task.
         while not ending.is_set():
@@ -76,7 +79,8 @@ async def run_in_tasks(
                 ):
                     result = await in_context(call, call.context, _coroutine_for(result))
             except (Exception, asyncio.CancelledError) as error:
-                # A timeout cancels the call too, and so may something that the handler waits for.
+                # A `CancelledError` doesn't always mean that `run` is ending. A timeout cancels the
+                # call too, and so may something that the handler awaits.
                 cancelled = ending.is_set() or (
                     caller is not None and caller.cancelling() > cancellations
                 )
@@ -87,7 +91,7 @@ async def run_in_tasks(
                 scheduler.raised(call, error, await in_thread(ask) if ask else None)
             else:
                 scheduler.returned(call, result)
-            while task.uncancel():  # the next handler must not take itself for cancelled
+            while task.uncancel():  # the next handler must not see this call's cancellation
                 pass
             share.busy += 0.0 if call.has_waited else call.ended - call.began
 

@@ -2,9 +2,9 @@
 
 A handler raises `Requeue` when it can't work now, whatever the message, for example because a
 database is down. The message is then requeued without counting a delivery attempt, and all handlers
-pause, longer each time until one succeeds. This also happens when SQLite reports a full disk or a
-locked file, and when an Inbox's PostgreSQL is unavailable: otherwise each message would use up its
-delivery attempts on that.
+pause, longer each time until one succeeds. The same happens when SQLite reports a full disk or a
+locked file, and when an Inbox's PostgreSQL is unavailable. Otherwise an outage would use up every
+message's delivery attempts.
 """
 
 from __future__ import annotations
@@ -23,10 +23,12 @@ from ciphermq.errors import AlreadyDone, InboxError, ReceiverFault, Requeue, Usa
 from ciphermq.protocol import ids
 
 REQUEUE_PAUSE_INITIAL: Final = 1.0  # limit
-"""How long a receiver pauses after a handler raised `Requeue`. Each further one doubles it."""
+"""How long a receiver pauses after a handler has raised `Requeue`. Each further `Requeue` doubles
+the pause.
+"""
 
 REQUEUE_PAUSE_MAX: Final = 30.0  # limit
-"""The longest such pause, so that work goes on soon after a database is back."""
+"""The longest pause after a `Requeue`, so that work resumes soon after a database is back."""
 
 KeyFunction = Callable[[Message], Hashable]
 
@@ -61,8 +63,9 @@ def check_key(key: KeyFunction) -> None:
 
 
 def check_handler(handler: Callable[..., object], *, awaited: bool) -> None:
-    """Raise `UsageError` for a function whose body a call does not run: its messages would count as
-    done. `awaited`: its result is awaited."""
+    """Raise `UsageError` for a handler whose body would not run when it is called, since its
+    messages would count as done. `awaited` says whether the handler's result will be awaited.
+    """
     _check_takes_message("handler", handler)
     for function in (handler, getattr(handler, "__call__", None)):  # noqa: B004 - that of its class
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -85,7 +88,7 @@ MAX_CONCURRENCY: Final = 1_000_000  # limit
 
 
 def _is_async(handler: Callable[..., object]) -> bool:
-    """Whether `handler` is defined with `async def`."""
+    """Return whether `handler` is defined with `async def`."""
     return any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__)))
 
 
@@ -112,10 +115,12 @@ def check_run(
 
 
 def check_result(result: object, function: str = "handler") -> None:
-    """Raise `UsageError` for work that has not run: a lambda, say, called a coroutine function."""
+    """Raise `UsageError` if `result` is a coroutine or a generator, whose body has not run. That
+    happens when a lambda calls a coroutine function, for example.
+    """
     if isinstance(result, _NOT_RUN):
         if isinstance(result, CoroutineType):
-            result.close()  # avoids a warning as well
+            result.close()  # avoids Python's "never awaited" warning
         raise UsageError(
             f"the {function} returned a {type(result).__name__}, whose body has not run: the "
             "message stays in the queue"
@@ -123,7 +128,7 @@ def check_result(result: object, function: str = "handler") -> None:
 
 
 class HandlerFailure(enum.IntEnum):
-    """What a handler's error means. An exception group means the highest among its errors."""
+    """What a handler's error means. An exception group gets the highest value among its errors."""
 
     ALREADY_DONE = enum.auto()
     OUTAGE = enum.auto()
@@ -136,7 +141,9 @@ class HandlerFailure(enum.IntEnum):
 
 
 def failure_of(error: BaseException, *, database_is_up: bool = False) -> HandlerFailure:
-    """What a handler's error means. `database_is_up`: a remote Inbox has just found no outage."""
+    """Classify a handler's error. `database_is_up` says that a remote Inbox has just found no
+    outage.
+    """
     if isinstance(error, BaseExceptionGroup):
         return max(failure_of(each, database_is_up=database_is_up) for each in error.exceptions)
     if isinstance(error, AlreadyDone):
@@ -144,19 +151,21 @@ def failure_of(error: BaseException, *, database_is_up: bool = False) -> Handler
     if isinstance(error, Requeue) or _database_failed(error):
         return HandlerFailure.OUTAGE
     if database_is_up and isinstance(error, InboxError) and error.temporary:
-        return HandlerFailure.MESSAGE  # a slow message has lost its connection, say
+        return HandlerFailure.MESSAGE  # for example, a slow call has lost its connection
     return HandlerFailure.RECEIVER if isinstance(error, ReceiverFault) else HandlerFailure.MESSAGE
 
 
 def is_conflict(error: BaseException) -> bool:
-    """Whether it comes from a deadlock or a serialisation failure in PostgreSQL."""
-    from ciphermq.client.database import failures  # a program without PostgreSQL doesn't load it
+    """Return whether `error` comes from a deadlock or a serialisation failure in PostgreSQL."""
+    from ciphermq.client.database import failures  # imported late: only PostgreSQL's users need it
 
     return any(failures.sqlstate(each) in failures.CONFLICTS for each in failures.causes(error))
 
 
 def ask_database(inbox: RemoteInbox, error: BaseException, message: Message) -> HandlerFailure:
-    """What a handler's error means, in view of the Inbox's database. This blocks."""
+    """Classify a handler's error, asking the Inbox's database whether it has an outage. This
+    blocks.
+    """
     if is_conflict(error):
         return HandlerFailure.CONFLICT
     if inbox.is_outage(error, message.id):
@@ -165,8 +174,9 @@ def ask_database(inbox: RemoteInbox, error: BaseException, message: Message) -> 
 
 
 def names_of(message: Message) -> dict[str, Any]:
-    """The fields that name a message in the log. An Outbox's ids are sealed, so the broker and its
-    dead letters know such a message by another id."""
+    """Return the log's fields that identify a message. The ids of an Outbox's messages are
+    encrypted, so the broker and its dead letters know such a message by another id, `broker_id`.
+    """
     broker_id = message.id
     if (carrier := message.origin.carrier) is not None:
         broker_id = ids.message_id(carrier.batch_id, carrier.start + message.index)

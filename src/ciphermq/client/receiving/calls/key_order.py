@@ -4,13 +4,13 @@ The broker never sees a key. It delivers the whole queue, in order, to one exclu
 four rules keep that order for each key:
 
 1. A key is busy until its handler has returned, even after a timeout or a lost connection.
-2. A failed message stays unacked, and is retried here. The broker would deliver its successors
-   during the back-off. So delivery attempts are counted here too.
+2. A failed message stays unacked, and is retried here, because after a requeue the broker would
+   deliver its successors during the back-off. So delivery attempts are counted here too.
 3. After a reject, a key continues only when the broker has stored the reject. Otherwise a crash
    could bring the message back after its successors.
-4. Waiting messages leave only all together: when the consumer is lost, when the receiver closes,
-   or when every handler is hung. The broker then delivers them again in order. A message that
-   was running then, and fails later, follows them.
+4. Waiting messages are only ever requeued all together: when the consumer is lost, when the
+   receiver closes, or when every handler is hung. The broker then redelivers them in order. A
+   message that was running then, and fails later, is requeued after them.
 
 A shared transaction may have several messages of one key, in order. All its keys are busy until the
 transaction ends. The buffer's lock guards all state.
@@ -45,7 +45,9 @@ _log = get_logger("client")
 
 _COUNTED_MESSAGES: Final = 4096
 """Failed attempts are remembered for this many messages besides those that the receiver holds. A
-count outlasts its connection, but its message may never come here again."""
+count must survive a lost connection, but needs a bound, since its message may never come here
+again.
+"""
 
 _WARNING_INTERVAL: Final = 60.0
 """Seconds between two warnings of a full prefetch."""
@@ -76,7 +78,9 @@ class KeyOrder:
         pause: HandlerPause,
         key: KeyFunction,
     ) -> None:
-        """Raises `UsageError` if `key` can't work."""
+        """Create the picker. Raises `UsageError` if `key` is invalid or doesn't suit the
+        receiver.
+        """
         handling.check_key(key)
         _check_receiver(loop)
         self._loop = loop
@@ -94,11 +98,15 @@ class KeyOrder:
         self._running: dict[Hashable, KeyedMessage] = {}
         """The key and the position of each call's message, by the call's key."""
         self._failures: OrderedDict[Hashable, int] = OrderedDict()
-        """Failed attempts, by `identity_of`."""
+        """The number of failed attempts of each message, by `identity_of`."""
         self._unkeyed: Message | None = None
-        """The next message, until it has a key or is rejected. No later message may pass it."""
+        """The next message, while its key has not been computed yet. No later message may overtake
+        it.
+        """
         self._newest: DeliveryHolder | None = None
-        """The last delivery taken from the buffer. A consumer's deliveries are lost together."""
+        """The last delivery taken from the buffer. A consumer's deliveries are lost together, so
+        checking this one is enough.
+        """
         self._confirmations: list[asyncio.Task[None]] = []
         self._asking: asyncio.Task[None] | None = None
         self._confirmed: list[Hashable] = []
@@ -107,7 +115,9 @@ class KeyOrder:
         self._warn_at = -math.inf
         self._note_arrivals_at = -math.inf
         self._old_positions = range(0)
-        """The messages that `_note_arrivals` will note next, if they still wait."""
+        """The positions of the messages that the next `_note_arrivals` will report, if they are
+        still here.
+        """
 
     # --- in the workers -------------------------------------------------------------------------
 
@@ -126,7 +136,8 @@ class KeyOrder:
                 self._warn_if_full(now)
                 break
         if source.feed.failure is None:
-            self._wake_if_needed(now)  # another worker may be the one that waits for deliveries
+            # The worker that waits for deliveries may be another one, and may need waking.
+            self._wake_if_needed(now)
         self._worker_waits = True
         self._loop.full = now < self._pause.until or queues.size >= limits.PREFETCH_BYTES
         self._loop.hold_timeout(self._loop.full or not queues.idle)
@@ -192,7 +203,8 @@ class KeyOrder:
         if failure is HandlerFailure.OUTAGE:
             self._pause.begin(error)
         else:
-            # A retry that succeeded would come after later messages of its key.
+            # We can't retry: the key is unknown, so later messages with the same key would overtake
+            # this one.
             _log.error(
                 "a key function failed, so its message becomes a dead letter",
                 **handling.names_of(message),
@@ -218,7 +230,9 @@ class KeyOrder:
         return call
 
     def _retry(self, settling: BatchAcks, bits: Bitmap, delay: float | None, tried: bool) -> bool:
-        """Keep a running message that is nacked or released (an `acks.RetryInPlace`)."""
+        """Keep a running message that is nacked or released, for a retry in this receiver. This
+        implements `acks.RetryInPlace`.
+        """
         if (running := self._running.get((settling, bits))) is None:
             return False
         if tried:
@@ -233,10 +247,12 @@ class KeyOrder:
             verdict = self._policy(running.message).after(failures, delay)
             delay = verdict.delay if isinstance(verdict, Retry) else 0
         if running.position < self._requeued_before and self._rejection(running.message) is None:
-            # Its consumer has ended, and a standby may have the queue by now.
+            # The message's consumer has ended, and a standby may have the queue by now. So the
+            # message goes back to the broker.
             settling.delivery.requeue_later(bits, delay=None, tried=False)
             return True
-        # Without any delay, a message that is always released would keep its slot from other keys.
+        # Always wait a little. Otherwise a message that is always released would take its slot
+        # again at once, and starve other keys.
         due = clock.source.monotonic() + max(delay or 0, RETRY_INTERVAL)
         self._queues.put_back(running._replace(message=redelivery_of(running.message), due=due))
         return True
@@ -269,7 +285,8 @@ class KeyOrder:
         self._drop_lost()
         position, key, message, _ = self._running.pop(call.key)
         settling, first = message.settling, self._queues.first(key)
-        # A commit may have been under way when the handler timed out.
+        # A message that timed out has not failed if its commit was already under way, and
+        # succeeded.
         failed = (settling.nacked | settling.timed_out) & ~settling.committed & message.bits
         # After a failure or a redelivery, the key's first waiting message is this same message.
         if first is not None and identity_of(first.message) != identity_of(message):
@@ -286,13 +303,15 @@ class KeyOrder:
                 self._failures.pop(identity_of(message), None)
             self._free_after_reject(key)
             return
-        self._queues.free(key)  # this worker asks for a call next, so none needs to be woken
+        # This worker asks for its next call at once, so no other worker needs waking.
+        self._queues.free(key)
         if first is not None:
-            self._timer.check_soon()  # for the timer of its back-off
+            self._timer.check_soon()  # schedule the end of the message's back-off
 
     def _free_after_reject(self, key: Hashable) -> None:
         if (background := self._buffer.background) is not None:
-            background.store([], lambda: self._await_reject(key))  # the reject may wait there
+            # The reject may still wait in the background commits, so we queue behind it.
+            background.store([], lambda: self._await_reject(key))
         else:
             self._timer.call_soon(lambda: self._await_reject(key))
 
@@ -354,12 +373,14 @@ class KeyOrder:
             task.add_done_callback(self._confirmations.remove)
 
     def may_renew(self) -> bool:
-        # Waiting messages must not time out, except together with a hung handler's message.
+        # Renew, so that waiting messages don't time out. But a renewal covers all messages, and a
+        # hung handler's message must time out.
         overdue = [call.message for call in self._calls.snapshot() if call.is_overdue]
         return all(message.settled or message.settling.delivery.lost for message in overdue)
 
     def supervise(self, now: float, supervise_calls: Callable[[float], float]) -> float:
-        self._requeue_if_suspended()  # the next line may end the suspension, or begin one
+        # Requeue both before and after `supervise_calls`, which may end a suspension or begin one.
+        self._requeue_if_suspended()
         delay = supervise_calls(now)
         self._requeue_if_suspended()
         while self._confirmed:
@@ -381,7 +402,9 @@ class KeyOrder:
             self._buffer.requeue_put_back()
 
     def _note_arrivals(self, now: float) -> None:
-        """Keep messages that wait here for long from being reported as a gap."""
+        """Tell the gap watch about messages that have been here for long, so that it doesn't report
+        them as missing.
+        """
         gaps = self._buffer.gaps
         if gaps is None or now < self._note_arrivals_at:
             return

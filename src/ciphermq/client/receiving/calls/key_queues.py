@@ -12,14 +12,14 @@ from ciphermq.client.receiving.messages import Message, memory_of
 
 
 class KeyedMessage(NamedTuple):
-    """A message with its key and its place."""
+    """A message with its key and its position in the order of delivery."""
 
     position: int
-    """Rises in the order of delivery. No two waiting messages have the same."""
+    """A number that rises in the order of delivery, and is unique among the waiting messages."""
     key: Hashable
     message: Message
     due: float = -math.inf
-    """The end of its back-off."""
+    """When the message's back-off ends."""
 
 
 class KeyQueues:
@@ -29,7 +29,9 @@ class KeyQueues:
         self.count = 0
         """The number of waiting messages."""
         self.size = 0
-        """The bytes of their batches: one message keeps its whole batch in memory."""
+        """The total bytes of the waiting messages' batches. One message keeps its whole batch in
+        memory.
+        """
         self._batches: Counter[int] = Counter()
         self._queues: dict[Hashable, deque[KeyedMessage]] = {}
         self._busy: dict[Hashable, int] = {}
@@ -52,11 +54,11 @@ class KeyQueues:
         return self._delayed[0][0] if self._delayed else math.inf
 
     def longest(self) -> deque[KeyedMessage]:
-        """The messages of the key that has the most."""
+        """Return the messages of the key that has the most."""
         return max(self._queues.values(), key=len)
 
     def first(self, key: Hashable) -> KeyedMessage | None:
-        """The oldest waiting message of a key."""
+        """Return the oldest waiting message of a key, or None."""
         return queue[0] if (queue := self._queues.get(key)) else None
 
     def append(self, waiting: KeyedMessage) -> None:
@@ -73,7 +75,7 @@ class KeyQueues:
         self._account(waiting.message, 1)
 
     def has_ready(self, now: float) -> bool:
-        """Whether `take` has a message."""
+        """Return whether `take` has a message."""
         while self._delayed and self._delayed[0][0] <= now:
             heapq.heappush(self._ready, heapq.heappop(self._delayed)[1])
         return bool(self._ready)
@@ -90,7 +92,7 @@ class KeyQueues:
         return taken
 
     def peek(self) -> KeyedMessage:
-        """The message that `take` would return."""
+        """Return the message that `take` would return."""
         return self._ready[0]
 
     def hold(self, keys: list[Hashable]) -> None:

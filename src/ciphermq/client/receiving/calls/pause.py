@@ -27,7 +27,8 @@ class HandlerPause:
     def begin(self, error: BaseException) -> None:
         """Begin a pause because of `error`."""
         now = clock.source.monotonic()
-        # A call that began before the present pause may fail during it. That doesn't extend it.
+        # A call that began before the current pause may fail during it. That failure doesn't extend
+        # the pause.
         if now >= self.until:
             seconds = self.backoff.next()
             if not self._source.feed.counts_every_nack:

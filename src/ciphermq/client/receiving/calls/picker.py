@@ -82,7 +82,8 @@ class QueueOrder:
                 call = calls[key] = HandlerCall(message, key, calls.context.copy())
                 self._buffer.count(1)
                 return call
-            if earlier.timed_out:  # that call may never return, and another receiver can take over
+            # The earlier call may never return, so let another receiver take the message.
+            if earlier.timed_out:
                 message.release(handling.REQUEUE_PAUSE_INITIAL)
             else:
                 earlier.redeliveries += (message,)

@@ -3,7 +3,8 @@
 A prefetch that suits fast handlers can be hours of work for slow ones, and a lone consumer gets
 whole batches. So a receiver that is behind asks the broker whether its queue has other consumers.
 If it has, the receiver releases the messages that it has not started, and the broker distributes
-them. From then on the receiver's prefetch follows its rate, or it would get the same messages back.
+them. From then on the receiver limits its prefetch to match its rate, or it would get the same
+messages back.
 
 A release counts no attempt. But the message counts as redelivered, which costs a service two more
 transactions. So a receiver that is alone or fast releases nothing.
@@ -26,7 +27,9 @@ SERVICE_BACKLOG: Final = 2.0  # limit
 consumers. With more, the worker releases those messages."""
 
 _INTERVAL: Final = 1.0
-"""Seconds over which the rate is measured. A limited prefetch has the work of one interval."""
+"""Seconds over which the rate of calls is measured. A limited prefetch holds one interval's
+work.
+"""
 
 
 class Rebalancer:
@@ -39,7 +42,9 @@ class Rebalancer:
         timer: CheckTimer,
         usable_slots: Callable[[], int],
     ) -> None:
-        """`usable_slots` returns how many of the receiver's calls could run now."""
+        """Create the rebalancer. `usable_slots` returns how many of the receiver's calls could run
+        now.
+        """
         self._loop = loop
         self._source = loop.source
         self._calls = calls
@@ -49,7 +54,9 @@ class Rebalancer:
         self._limit: int | None = None
         """The most messages to hold, or None before the first release."""
         self._carried: list[HandlerCall] = []
-        """The calls that ran at the last release. The new consumer's credit doesn't count them."""
+        """The calls that were running at the last release. The new consumer's credit doesn't
+        include them, so they are deducted from the limit.
+        """
         self._watching: asyncio.Task[None] | None = None
 
     def count_finished(self, call: HandlerCall) -> None:
@@ -81,7 +88,8 @@ class Rebalancer:
                 self._limit = max(self._usable_slots(), finished)
                 self._apply_limit()
             intervals_behind = intervals_behind + 1 if self._is_behind(finished) else 0
-            # The first interval may have been idle until just before its end.
+            # Require two intervals in a row, since the receiver may have been idle for most of the
+            # first.
             if intervals_behind > 1 and await self._source.counts.has_other_consumers():
                 intervals_behind = 0
                 self._release(max(self._usable_slots(), finished))

@@ -44,8 +44,9 @@ from ciphermq.client.receiving.settlements import Disposition, Settlement
 _log = get_logger("client")
 
 _CANCELLATION_GRACE: Final = 0.25
-"""Seconds for a cancelled handler to end before its slot counts as hung. A suspension requeues all
-prefetched messages."""
+"""Seconds that a cancelled handler gets to end before its slot counts as hung. Hung slots suspend
+the receiver, which requeues all prefetched messages.
+"""
 
 _TIMER_MARGIN: Final = 0.25
 """Seconds by which the timer may be late before the event loop counts as blocked."""
@@ -176,7 +177,7 @@ class HandlerScheduler:
             if unfinished:
                 self._picker.put_back(unfinished)
             self._planner.shared_call_ended(call, len(unfinished))
-            call.members = []  # each member refers to the call, and a cycle would keep the payloads
+            call.members = []  # break the reference cycle, which would keep the payloads alive
 
     def _finish(self, call: HandlerCall, settlement: Settlement) -> None:
         """End a call that has not failed, and settle its message unless the call has timed out."""
@@ -195,7 +196,8 @@ class HandlerScheduler:
         del self.calls[call.key]
         now = call.ended = clock.source.monotonic()
         if call.state is CallState.RUNNING:
-            # A handler that blocks the event loop also keeps the timer from noticing that.
+            # A handler that blocks the event loop also blocks the timer, so we check for a slow
+            # call here too.
             is_slow = self.timeout is None and now - call.began > self._source.feed.ack_timeout
             if is_slow and now > self._deadline(call):
                 self._log_once(call)
@@ -286,7 +288,8 @@ class HandlerScheduler:
     def _supervise_calls(self, now: float) -> float:
         """Find the overdue calls, and suspend or resume the receiver. Return the seconds until the
         next check."""
-        # A timeout that starts after this check doesn't end before the next check.
+        # Check at least once per timeout, so that a call which starts later can't time out before
+        # the next check.
         delay = min(self._source.renewal / 2, self.timeout or math.inf)
         for call in self._running_calls():
             left = self._deadline(call) - now
@@ -332,7 +335,8 @@ class HandlerScheduler:
 
     def _time_out_members(self, call: SharedCall) -> None:
         self._planner.shared_call_timed_out(call)
-        for member in reversed(call.members):  # a key's retries are added at its front
+        # Go in reverse, because each retry is added at the front of its key's queue.
+        for member in reversed(call.members):
             for message in (member.message, *member.redeliveries):
                 message.settling.timed_out |= message.bits
                 message.settling.take_away(message.bits, tried=False)

@@ -26,8 +26,9 @@ from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
 
 SHARED_TRANSACTION_TIME: Final = 0.1  # limit
-"""How long a shared transaction of a service's handler begins further calls. Its locks and its
-messages wait for its commit."""
+"""For how long a shared transaction of a service's handler starts further calls. The time is short
+because the transaction holds its locks and its messages until it commits.
+"""
 
 SHARED_TRANSACTION_PAUSE: Final = 30.0  # limit
 """How long a service's handler shares no transaction after a deadlock or a serialisation failure in
@@ -43,10 +44,14 @@ _PLANNED_SHARE: Final = 0.8
 messages costs a statement."""
 
 _SIZE_LIFETIME: Final = 1.0
-"""Seconds for which a measured size holds. The next backlog may have slower jobs."""
+"""Seconds for which a measured transaction size stays valid. The next backlog may have slower
+jobs.
+"""
 
 _SLOW_CALL: Final = 1.0
-"""A single call that takes more seconds is slow by itself, and not because of a slow commit."""
+"""A single call that takes longer than this many seconds is slow in itself, and not just because of
+its commit.
+"""
 
 _log = get_logger("client")
 
@@ -104,8 +109,9 @@ class SharedTransactionPlanner:
         self._timeout = timeout
         self._first_size = min(math.ceil(SHARED_TRANSACTION_TIME / _UNMEASURED_CALL), batch)
         self._size = self._first_size
-        """The present size. It shrinks for slow calls, which would keep messages from idle
-        slots."""
+        """The current number of messages per transaction. It shrinks for slow calls, so that idle
+        slots can take the messages.
+        """
         self._measured_at = -math.inf
         self._paused_until = -math.inf
         self._retry_at = -math.inf
@@ -138,7 +144,8 @@ class SharedTransactionPlanner:
         if unfinished and not call.failed:
             self._size = len(call.members) - unfinished
             self._retry_at = call.ended + SHARED_TRANSACTION_PAUSE
-        elif not unfinished and not call.timed_out:  # `handler_seconds` lacks a call that hung
+        # After a timeout we can't measure, because `handler_seconds` leaves out the call that hung.
+        elif not unfinished and not call.timed_out:
             self._size = max(self._size, self._fitting_size(call))
 
     def shared_call_timed_out(self, call: SharedCall) -> None:

@@ -1,4 +1,6 @@
-"""A thread that checks on the handlers, since one may block the event loop and all its timers."""
+"""A thread that checks on the handlers, since a handler may block the event loop and all its
+timers.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ _INTERVAL: Final = 0.25
 
 @contextmanager
 def watching(check: Callable[[], float]) -> Iterator[None]:
-    """Call `check` in another thread during the block, again after the seconds that it returns."""
+    """Call `check` repeatedly in another thread during the block. It returns the seconds until its
+    next call.
+    """
     ended = threading.Event()
 
     def watch() -> None:
