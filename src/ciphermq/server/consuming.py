@@ -155,7 +155,7 @@ class ConsumerHandler:
             self._early[consumer].append(frame)
 
     def resume(self) -> None:
-        """Resume deliveries, because the connection's buffer has drained or some were settled."""
+        """Resume delivering, because the connection's buffer has drained or acks have come."""
         if not (self.stopping or self._ended):
             self._context.engine.resume(self)
             if self._context.transient.memory:

@@ -285,7 +285,7 @@ class LostNames:
     def all_names(self) -> NameList:
         """Return the queues and exchanges that exist, and the lost ones that are reserved."""
         if (awaited := self._recovery()) is not None:
-            self._forget_existing(awaited)  # another server may have created some
+            self._forget_existing(awaited)  # another server may have declared some again
         names = _copy(awaited) or NameList(complete=True)
         names.since_ms = 0
         for spec in (info.spec for info in self._engine.queues()):

@@ -237,7 +237,7 @@ class Broker:
         return tuple(queues)
 
     def durable(self, lsn: int) -> None:
-        """Note that all records up to `lsn` are on disk, except those passed to `undo`."""
+        """Note that all journal records up to `lsn` are on disk, except those passed to `undo`."""
         state, publishing = self.state, self._not_durable
         state.durable = lsn
         while publishing and publishing[0].seq <= lsn:
@@ -259,7 +259,7 @@ class Broker:
                 state.pager.page_out(queue, lsn)
 
     def undo(self, lsn: int) -> None:
-        """Remove the batch of record `lsn` from all its queues, because the disk was full."""
+        """Remove a batch from all queues, because a full disk refused its journal record `lsn`."""
         state = self.state
         for batch in self._not_durable:
             if batch.seq == lsn:

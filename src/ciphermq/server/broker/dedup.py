@@ -50,14 +50,16 @@ _MAX_ROWS: Final = 0xFFFF
 """How many rows an index entry can address, and so how many clients a row can name."""
 
 _INDEX: Final = Struct(">HHI")
-"""An index entry: 16 bits of the id's hash (the tag), the row, and the number of the slice."""
+"""An index entry: 16 bits of a batch id's hash (the tag), the batch's row, and the number of the
+`Slice` with that row.
+"""
 _ENTRY: Final = _INDEX.size
 _TAG: Final = Struct(">H")
 _TAG_SHIFT: Final = 40
 """The position of the tag in the hash, above all the bits that choose a bucket."""
 _NUMBER: Final = 0xFFFFFFFF
 _SHORT: Final = 8 * _ENTRY
-"""An index bucket of up to this many bytes isn't searched for stale entries."""
+"""An index bucket of up to this many bytes isn't searched for entries of expired batches."""
 _BUCKET_ENTRIES: Final = 32
 """The approximate number of entries in a bucket of the index when the table is full."""
 
@@ -68,13 +70,13 @@ class SliceStore(Protocol):
     """Keeps complete slices of the deduplication table on disk, beside the queues' pages."""
 
     def write(self, data: bytes) -> Ref:
-        """Store a slice. This never fails: if the disk can't take the data, it stays in memory."""
+        """Store a `Slice`. This never fails: data that the disk can't take stays in memory."""
 
     def read(self, ref: Ref) -> bytes:
-        """Return a stored slice, or raise `Unavailable`, after which the broker has to stop."""
+        """Return a stored `Slice`, or raise `Unavailable`, after which the broker must stop."""
 
     def free(self, ref: Ref) -> None:
-        """Note that a slice is not needed any more, except by checkpoints."""
+        """Note that a stored `Slice` is not needed any more, except by checkpoints."""
 
 
 class Slice:
@@ -114,7 +116,7 @@ class Dedup:
         self._mask = (1 << max(4, (most // _BUCKET_ENTRIES).bit_length())) - 1
         self._index = [b""] * (self._mask + 1)
         self.store: SliceStore | None = None
-        """Without a store, all slices stay in memory."""
+        """Where parts of the table go on disk, or None if the whole table stays in memory."""
         self._last_read: tuple[Ref | None, list[str], bytes] = (None, [], b"")
         """The stored slice that was read last. It is cached, because a client that resends its
         unconfirmed batches needs the same slice many times.
@@ -187,7 +189,7 @@ class Dedup:
     # --- coming and going ---------------------------------------------------------------------
 
     def add(self, client: str, batch_id: int, fingerprint: int, lsn: int, now: int) -> None:
-        """Remember the batch of record `lsn`."""
+        """Remember a batch that the journal record `lsn` has published."""
         now += self._offset_ms
         slice_ = self._slices[-1] if self._slices else None
         if (
@@ -293,12 +295,15 @@ class Dedup:
     # --- in the journal -----------------------------------------------------------------------
 
     def before(self, lsn: int) -> Iterator[Slice]:
-        """Return the slices whose records may lie before `lsn`. No batch is added to them later."""
+        """Return the table's slices whose journal records may lie before the record `lsn`.
+
+        No batch is added to these slices later.
+        """
         self._closed = True
         return (slice_ for slice_ in list(self._slices) if slice_.lsn < lsn and slice_.count)
 
     def record(self, slice_: Slice) -> DedupRecord:
-        """Return the record for writing a slice to the journal again."""
+        """Return the record that writes a slice's remembered batches to the journal again."""
         numbered, rows = self._contents(slice_)
         clients, rows = list(numbered), bytes(rows)
         parts: dict[str, list[bytes]] = {}
@@ -312,7 +317,7 @@ class Dedup:
         )
 
     def replay(self, record: DedupRecord, lsn: int) -> None:
-        """Restore a slice from its record."""
+        """Restore the remembered batches in a DEDUP record, as a new slice of the table."""
         slice_ = self._begin(lsn, record.newest_ms)
         for client, packed in record.seen.items():
             for at in range(0, len(packed), _WHOLE):
@@ -326,7 +331,7 @@ class Dedup:
         self._closed = True
 
     def recovered(self, now: int) -> None:
-        """Sort the slices by time after a replay, and forget any that have expired."""
+        """After a replay, sort the remembered batches by time, and forget the expired ones."""
         # A slice that was dated while the clock was ahead would delay the expiry of all later
         # slices.
         for slice_ in self._slices:
@@ -339,7 +344,7 @@ class Dedup:
     # --- in checkpoints -----------------------------------------------------------------------
 
     def closed(self) -> list[Slice]:
-        """Return all non-empty slices. Later batches go into a new slice."""
+        """Return the table's non-empty slices for a checkpoint. Later batches begin a new one."""
         self._closed = True
         return [slice_ for slice_ in self._slices if slice_.count]
 
@@ -358,7 +363,7 @@ class Dedup:
         return slice_.ref
 
     def restore(self, slice_: SavedSlice, data: bytes) -> None:
-        """Restore a stored slice, whose content is `data`."""
+        """Restore a part of the table from a checkpoint. `data` is the stored slice's content."""
         stored = _decode(data)
         restored = self._begin(slice_.lsn, slice_.oldest_ms)
         restored.newest_ms, restored.ref = slice_.newest_ms, slice_.ref
@@ -376,7 +381,7 @@ class Dedup:
 
 
 class SavedSlice(msgspec.Struct, frozen=True, array_like=True):
-    """A checkpoint's description of a slice. The fields mean the same as in `Slice`."""
+    """A checkpoint's description of a `Slice` of the deduplication table, with the same fields."""
 
     lsn: int
     oldest_ms: int

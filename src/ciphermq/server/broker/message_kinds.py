@@ -17,8 +17,8 @@ from ciphermq.server.broker.queues import FOREIGN_VERSION, VERSION_SHIFT, Stored
 
 _KEY: Final = f"uuid{FOREIGN_VERSION}"
 _EXTENSION: Final = "v1"
-"""The extension that handles foreign messages. A journal doesn't record this name, so the core
-needs it to tell the user what to install.
+"""The extension that handles the messages which are not sealed batches (foreign messages). A
+journal doesn't record this name, so the core needs it to tell the user what to install.
 """
 
 
@@ -59,10 +59,10 @@ def is_foreign(batch_id: bytes) -> bool:
 
 
 def has_foreign_kind() -> bool:
-    """Whether the extension for foreign messages is installed."""
+    """Whether the extension that adds a kind of message besides sealed batches is installed."""
     return _KEY in MESSAGE_KINDS
 
 
 def foreign_kind(needed_by: str = "a stored message") -> MessageKind:
-    """Return the kind of foreign messages; raise `NotInstalled` if its extension is missing."""
+    """Return the kind of message that an extension adds; raise `NotInstalled` if it is missing."""
     return MESSAGE_KINDS.get(_KEY, needed_by=needed_by, extension=_EXTENSION)

@@ -407,7 +407,7 @@ class Pager:
     # --- compaction ---------------------------------------------------------------------------
 
     def in_segment(self, segment: int) -> tuple[int, QueuePage | None]:
-        """Return the number of paged batches stored in `segment`, and one page that has some."""
+        """Return how many batches in pages have their bytes in `segment`, and one such page."""
         found, some = 0, None
         for queue in self._queues:
             for page in queue.sealed.pages:

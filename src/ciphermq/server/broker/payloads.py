@@ -117,7 +117,7 @@ class Payloads:
     def __init__(self, most_bytes: int, idle_ms: int) -> None:
         """Create the table for payloads of up to `most_bytes`.
 
-        A payload without a manifest is deleted after `idle_ms` without another chunk.
+        A payload that its sender has not finished is deleted after `idle_ms` without another chunk.
         """
         self._most_bytes = most_bytes
         self._idle_ms = idle_ms
@@ -145,7 +145,7 @@ class Payloads:
         return len(self._found)
 
     def unfinished(self) -> list[str]:
-        """Return the queues of the payloads that have no manifest yet."""
+        """Return the chunk queues of the payloads that their senders have not finished."""
         return [
             payload.queue.spec.name
             for payload in self._found.values()
@@ -153,7 +153,7 @@ class Payloads:
         ]
 
     def has_manifest(self, queue: str) -> bool:
-        """Whether the manifest of the payload in `queue` is waiting in any queue."""
+        """Whether any queue holds the message that stands for the payload in `queue`."""
         name = naming.parse_queue(queue)
         payload = None if name is None else self._found.get(name)
         return payload is not None and bool(payload.messages)
@@ -271,7 +271,7 @@ class Payloads:
             self._ended[payload.name] = payload
 
     def hold(self, queue: str) -> None:
-        """Retain a payload even without a manifest here, because another engine still has one."""
+        """Retain a payload, because another engine still has a message that stands for it."""
         if (name := naming.parse_queue(queue)) is not None:
             self._held[name] += 1
 
@@ -282,7 +282,7 @@ class Payloads:
             self._held += Counter()  # adding an empty Counter removes the zero counts
 
     def payload_size(self, client: str, batch_id: int) -> int:
-        """Return the sealed size of the payload whose manifest has this id, or 0."""
+        """Return the sealed size of the large payload that this batch stands for, or 0."""
         payload = self._found.get((client, naming.payload_of_manifest(batch_id)))
         return 0 if payload is None else payload.size
 
@@ -298,7 +298,7 @@ class Payloads:
     # --- reading ------------------------------------------------------------------------------
 
     def chunk(self, manifest: StoredBatch, number: int) -> StoredBatch:
-        """Return a chunk of a manifest's payload; raise `NotFound` if it is gone."""
+        """Return a chunk of the large payload that `manifest` stands for, or raise `NotFound`."""
         payload = self._found.get((manifest.sender, naming.payload_of_manifest(manifest.id)))
         if payload is None or manifest.seq not in payload.messages:
             raise no_payload()
@@ -309,7 +309,7 @@ class Payloads:
     # --- the end ------------------------------------------------------------------------------
 
     def ended(self) -> list[tuple[str, int]]:
-        """Return the payloads whose manifest is in no queue any more."""
+        """Return the payloads for which no queue holds a message (manifest) any more."""
         return list(self._ended)
 
     def end(self, names: Iterable[tuple[str, int]]) -> None:
@@ -317,7 +317,7 @@ class Payloads:
         self._ended.update((name, self._found[name]) for name in names if name in self._found)
 
     def recovered(self, batches: Iterable[StoredBatch]) -> None:
-        """Find the chunks and the manifests again, after a replay."""
+        """After a replay of the journal, work out each payload's chunks and manifests again."""
         if not self._found:
             return
         for payload in self._found.values():

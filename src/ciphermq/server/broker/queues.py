@@ -428,8 +428,8 @@ class QueuePage:
         self.rows: list[PageRow] | None = None
         """The page's content, cached for a while after one of its batches was taken out."""
         self.entries: list[QueueEntry] | None = None
-        """The page's entries while it is opened for compaction, or else None. An opened page only
-        marks their place in the queue.
+        """The page's entries while compaction has them in memory, or else None. The page then only
+        marks the entries' place in the queue.
         """
         self.summary: PageSummary | None = None
         """The page's summary from the last checkpoint, or None if the page has changed since."""
@@ -496,7 +496,7 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     seq: int
     """The batch's sequence number: the number of the journal record that published it. A batch that
-    has moved here from another engine has the lsn of an empty ACK record instead.
+    has moved here from another engine has the number of an empty ACK record instead.
     """
     id: int
     """The batch id as a number, which takes fewer bytes."""

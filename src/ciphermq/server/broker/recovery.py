@@ -65,8 +65,8 @@ class Recovery:
         """Queues with entries that should move to pages on disk after the current record."""
         self._most_replayed = sys.maxsize
         self._most: dict[int, int] = {}
-        """By queue id, the number of entries in memory at which some next move to pages on disk.
-        Queues that are not listed use `_most_replayed`.
+        """By queue id, the number of entries in memory at which the replay next moves entries to
+        the disk. Queues that are not listed use `_most_replayed`.
         """
         self._consumed: set[int] = set()
         """The ids of the queues that have been consumed from. Used only during a replay."""
@@ -157,9 +157,9 @@ class Recovery:
     # --- topology -----------------------------------------------------------------------------
 
     def _snapshot(self, lsn: int, meta: bytes, size: int, place: int) -> None:
-        """Replace the topology by the snapshot's.
+        """Replace all queues, exchanges and bindings by those in a SNAPSHOT record.
 
-        The two differ only if damaged parts of the log were skipped.
+        That changes something only if the replay began here, or skipped damaged parts of the log.
         """
         snapshot = records.decode_snapshot(meta)
         state, topology = self._state, self._topology

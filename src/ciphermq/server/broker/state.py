@@ -332,7 +332,7 @@ class BrokerState:
             self.expiries.add(expires_ms, entry)
 
     def wake(self, queue: Queue) -> None:
-        """Mark the queue as busy if any of its consumers may take messages."""
+        """Add the queue to `busy`, to be served soon, if any of its consumers may take messages."""
         if queue.consumers.round or queue.consumers.foreign_round:  # `waits`, inlined for speed
             self.busy[queue] = None
 

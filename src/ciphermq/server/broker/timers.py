@@ -15,8 +15,8 @@ from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
 _CLEAN_FROM: Final = 64
-"""A bucket, or the list of buckets, is not worth cleaning while it has fewer stale items than
-this.
+"""A bucket, or the list of buckets, is not worth cleaning while it has fewer items than this that
+are no longer needed.
 """
 
 

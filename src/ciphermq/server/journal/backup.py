@@ -91,7 +91,7 @@ def _opened(files: OsFiles, directory: Path) -> Iterator[dict[int, int]]:
                     stack.callback(files.close, fd)
                     sources[segment] = fd
             except FileNotFoundError:
-                continue  # the segment was just dropped; a newer one holds its live records
+                continue  # the segment was just dropped; its needed records are in a newer one
             yield sources
             return
     raise JournalError(f"{directory}: segments are dropped faster than they can be opened")

@@ -58,13 +58,16 @@ class Bounds(NamedTuple):
     """Whether the log was closed after the group `sequence`."""
 
     def outgrown(self, end: ScannedGroup | None) -> bool:
-        """Whether a log that ends with `end` was extended by a broker too old for bounds."""
+        """Whether a log that ends with `end` was extended by an older broker.
+
+        Brokers of 2.0.0b1 and older don't update the file ``bounds``.
+        """
         if end is None or end.segment < self.last:
             return False
         if self.closed:
             return end.segment > self.last or end.sequence > self.sequence
-        # The bounds are updated after the first group of a new segment, and a crash may come in
-        # between. So that one extra group doesn't count.
+        # The bounds are updated after a new segment's first group of records is written, and a
+        # crash may come in between. So that one extra group doesn't count.
         return (end.segment, end.start) > (self.last + 1, BLOCK_SIZE)
 
 
@@ -130,7 +133,7 @@ class BoundsFile:
             self._files.close(fd)
 
     def write_as_found(self, end: ScannedGroup | None, *, journal: bytes | None = None) -> None:
-        """Write bounds that match the closed log in the directory, whose last group is `end`."""
+        """Record where the closed log in the directory begins, and that it ends with `end`."""
         bounds = Bounds(journal or self.current().journal, closed=True)
         if end is not None:
             bounds = bounds._replace(
@@ -142,7 +145,7 @@ class BoundsFile:
         self.write(bounds)
 
     def missing_at_start(self, segments: list[int], end: ScannedGroup | None) -> list[Gap]:
-        """Return the gaps before `segments`, in a log whose last group is `end`.
+        """Return what is missing before `segments`, in a log whose last records are in `end`.
 
         If a broker is running, this object must have been created after `segments` and `end` were
         read.
@@ -161,7 +164,7 @@ class BoundsFile:
         return [gap._replace(reason=gap.reason + older) for gap in gaps]
 
     def missing_at_end(self, segments: list[int], end: ScannedGroup | None) -> list[Gap]:
-        """Return the gaps after `end`, the last good group of `segments`.
+        """Return what is missing after `end`, the last good group of records in `segments`.
 
         If a broker is running, this object must have been created before `segments` and `end` were
         read.

@@ -88,7 +88,9 @@ class JournalStats(msgspec.Struct, frozen=True):
     reserve: int
     """Bytes of disk space that are now held in reserve for a full disk."""
     reserve_whole: bool
-    """Whether the reserve is complete. If not, the disk is full and publishes are refused."""
+    """Whether the reserved disk space has its full size. If not, the disk is full and publishes are
+    refused.
+    """
     pending: int
     """Bytes appended and not durable yet."""
 
@@ -328,8 +330,8 @@ class Journal:
         self._refunded = 0
         size = ENTRY_OVERHEAD + len(meta)
         self._appended_bytes += size
-        # Leave at least half a segment after the snapshot. Otherwise a snapshot as large as a
-        # segment would be written again with each record.
+        # Each segment begins with a snapshot record. Leave at least half a segment after it.
+        # Otherwise a snapshot as large as a segment would be written again with each record.
         self._space_left = max(self._segment_size - BLOCK_SIZE - size, self._segment_size // 2)
 
     def _unusable(self) -> Exception:

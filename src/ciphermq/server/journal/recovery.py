@@ -43,7 +43,7 @@ from ciphermq.server.journal.segments import (
 )
 
 Replay = Callable[[int, int, bytes, Location | None], None]
-"""Called with ``(lsn, kind, meta, location)`` of each record, in order."""
+"""Called for each record in order, with its number, kind, metadata and payload location."""
 Resume = Callable[[], Mark | None]
 """Called before the replay. Returns the position in this log from which to resume, or None."""
 
@@ -239,7 +239,7 @@ class _Recovery:
             return False
         known = self._bounds.bounds
         if group.records[-1][0] <= self._proven or (known and group.sequence <= known.sequence):
-            return False  # the group was synced, so a bad payload is damage, not a torn end
+            return False  # the group was synced, so a crash can't explain a bad payload
         with SegmentScan(self._files, self._directory, group.segment) as scan:
             bad = scan.bad_payloads(group)
         if not bad:

@@ -218,7 +218,7 @@ class _Salvage:
             raise
 
     def _replace_snapshot(self, group: ScannedGroup, entries: list[JournalEntry]) -> None:
-        """Make sure that the log begins with a snapshot: its own or, if lost, the next one."""
+        """Begin the log with a snapshot: if the first is lost, use a later segment's instead."""
         if group.start == BLOCK_SIZE and entries[0].lsn == group.records[0][0]:
             return
         found = self._next_snapshot(group.segment)

@@ -18,8 +18,8 @@ because whatever the journal doesn't use of a step is soon taken by the program 
 disk, or by the broker's own logs.
 """
 _LEFT_STEPS: Final = 4
-"""If the reserve can't be completed, it leaves this many steps of space free for the catalog and
-the audit trail.
+"""If the disk is too full for the whole reserve, this many steps (see `_LARGEST_STEP`) stay free
+for the catalog and the audit trail.
 """
 _LOAN_BYTES: Final = 256 * limits.KIB
 """The bytes that are released for other files: either for a start before the journal is open

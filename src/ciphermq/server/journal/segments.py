@@ -245,7 +245,7 @@ class Written(msgspec.Struct, frozen=True):
     size: int
     """The size of the whole group."""
     snapshot: int
-    """The size of the segment's snapshot, if this group contains it."""
+    """The size of the snapshot record with which the segment begins, if this group contains it."""
     payloads: int
     """The number of records with a payload."""
     payload_bytes: int

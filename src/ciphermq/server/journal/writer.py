@@ -133,8 +133,8 @@ class JournalWriter:
         self.short = False
         """Whether records were refused, and the disk has had no space for them since."""
         self.free = 0
-        """The disk's free bytes outside the reserve: the last measurement, minus what was written
-        since.
+        """The disk's free bytes besides the reserved space: the last measurement, minus what was
+        written since.
         """
         self.resumed = (0, 0)
         """Two record numbers that `Journal.resume` sets: the last record whose refusal has been
@@ -379,7 +379,8 @@ class JournalWriter:
                 self._files.stamp(path := segment_path(self._directory, oldest))
             except FileNotFoundError:
                 raise _deleted(path) from None
-        # If the reserve can't be completed, nothing is free, whatever the file system reports.
+        # If the reserved disk space can't be allocated in full, nothing is free, whatever the file
+        # system reports.
         self.free = self._files.free(self._directory) if self._reserve.remake() else 0
         if self.free >= self._usage.least_gain + self._refused_size:
             self.short = False
@@ -465,7 +466,7 @@ class JournalWriter:
     def record_closed(self) -> None:
         """Record the log's exact end after the thread has ended, so that any loss is noticed."""
         if self.failure is None:
-            # If this fails, the former bounds still apply, as after a crash.
+            # If this fails, the file ``bounds`` keeps its former content, as after a crash.
             with contextlib.suppress(OSError):
                 self._record_end(closed=True)
 
