@@ -3,5 +3,5 @@
 `server` creates, starts and stops all parts. Each connection gets a `session`, which passes frames
 to `publishing` (incoming batches), `consuming` (outgoing batches) or `requests` (everything else).
 `access` decides what a client may do, `key_directory` stores the clients' key records, and
-`context` stops reading from publishers when the disk is too slow.
+`backpressure` stops reading from publishers when the disk is too slow.
 """
