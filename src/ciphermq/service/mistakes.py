@@ -52,8 +52,7 @@ class NeverRunHint:
         self._has_run = True
 
     def _print(self) -> None:
-        # Python sets `sys.last_value` after an uncaught exception, and then the hint is not the
-        # cause.
+        # Print no hint after an uncaught exception, for which Python sets `sys.last_value`.
         if not self._has_run and not hasattr(sys, "last_value"):
             sys.stderr.write(
                 f"ciphermq: this program has not run its service {self._name!r}: start it with "

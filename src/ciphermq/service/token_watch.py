@@ -37,7 +37,7 @@ class TokenWatch:
         """Return why the token can't be used, or None if it can. Any thread may ask."""
         if not self._is_checked:
             return "the service has not checked its hardware token yet"
-        # A token can pass the check, and still fail whenever it is to open a message.
+        # A token can pass the check, and still fail each time that it must open a message.
         if reason := self._failure or self._unsealer.recent_token_failure():
             return f"the service can't use its hardware token: {reason}"
         return None

@@ -391,8 +391,8 @@ class AckFlusher:
         self._commit_later = commit_later
         self._on_unflushed = on_unflushed or (lambda: None)
         self._on_done = on_done or (lambda _: None)
-        # Without an Inbox there is no reason to wait: the broker's connection collects acks by
-        # itself.
+        # Without an Inbox there is no commit to share, so flush after each batch. The connection to
+        # the broker collects acks by itself.
         self._enough = 1 if memory is None else _FLUSHED_TOGETHER
         self._held: dict[int, BatchAcks] = {}
         self._by_batch: defaultdict[BatchKey, list[BatchAcks]] = defaultdict(list)
@@ -492,7 +492,7 @@ class AckFlusher:
                 self._answer(settling)
             begins = not self._unflushed
             self._unflushed[id(settling)] = settling
-            # SQLite can't commit other acks inside the application's transaction.
+            # While the application's transaction is open, a SQLite Inbox can't commit other acks.
             must_wait = settling.in_transaction and self.memory is not None
             if self._finished >= self._enough and not must_wait:
                 self.flush()

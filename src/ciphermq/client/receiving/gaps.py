@@ -248,7 +248,9 @@ class GapWatch:
         if self._off or not (self._strict or self._inbox is not None or self._counts.sees_others):
             return False
         if origin.exchange:
-            return self._strict  # while a queue is not bound, it misses messages by design
+            # A queue misses messages by design while it is not bound, so an exchange's streams are
+            # watched only with `whole_stream=True`.
+            return self._strict
         return (origin.routing_key or origin.receiver) == self._queue
 
     def delivering(self, origin: DeliveryInfo, bits: Bitmap) -> None:
@@ -411,8 +413,8 @@ class GapWatch:
     def _overdue(self, look: QueueLook, missing: Missing) -> Missing:
         """Return the missing numbers that can't be expected any more."""
         now = clock.source.monotonic()
-        # By default, time without a connection doesn't count, nor does time in which the
-        # application blocks.
+        # By default, time without a connection doesn't count towards the timeout, nor does time in
+        # which the application blocks. So each check adds a limited amount.
         passed, timeout = now - self._checked_at, self.timeout
         self._waited += passed if self._strict else min(passed, 2 * _SLOWEST)
         self._checked_at = now

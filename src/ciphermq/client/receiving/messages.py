@@ -154,7 +154,7 @@ class Message:
 
     @property
     def redelivered(self) -> bool:
-        """Whether it may have been delivered before, to this or another receiver."""
+        """Whether the message may have been delivered before, to this or another receiver."""
         return self.origin.redelivered
 
     @property
@@ -168,7 +168,7 @@ class Message:
 
     @property
     def wants_reply(self) -> bool:
-        """Whether it was sent by `Client.request`, and its sender waits for a `reply`."""
+        """Whether the message was sent by `Client.request`, and its sender waits for a `reply`."""
         return self.verified and REQUEST_HEADER in self.headers
 
     def reply(
@@ -233,7 +233,7 @@ class Message:
 
     @property
     def settled(self) -> bool:
-        """Whether it has been acked, nacked, released or rejected."""
+        """Whether the message has been acked, nacked, released or rejected."""
         return not self._settling.open >> self.index & 1
 
     def ack(self) -> None:

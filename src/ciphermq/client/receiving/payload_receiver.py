@@ -142,7 +142,7 @@ class ArrivalQueue:
         try:
             self._fetched = await self._fetch(arrival, delivery)
         except ConnectionLost as error:
-            # The broker delivers the message again.
+            # The broker will redeliver the message on the next connection.
             _log.info("a payload will be continued", reason=str(error))
             self._arrived.popleft()
         except (AccessRefused, PreconditionFailed) as error:

@@ -220,7 +220,8 @@ class ReceiveLoop:
             def keeps(origin: DeliveryInfo) -> bool:
                 return (origin.sender or "").encode() + origin.batch_id in kept
 
-            # Oldest first, since another consumer may get each message at once.
+            # Requeue the oldest first to keep the order, since another consumer may get each
+            # message at once.
             self.buffer.requeue_unstarted(keeps)
             self._arrivals.requeue(lambda arrival: keeps(arrival.origin))
             feed.requeue_buffered(kept)

@@ -391,7 +391,7 @@ class Receiver:
         self._affinity.check()
         source, buffer = self._source, self._buffer
         if not (source.stopping or buffer.over) and (found := look()) is not None:
-            return found  # the usual case: no lock, no clock
+            return found  # the usual case, which needs no lock and no deadline
         async with self._asking:
             if self._closed:
                 raise UsageError("this receiver is closed")

@@ -403,11 +403,12 @@ class HandlerCaller(Settler):
 
     def _end_uncounted(self, message: Message) -> None:
         if _may_have_history(message):
-            with suppress(InboxError):  # the next call that ends corrects the count
+            # If this write fails, the next call that ends corrects the count.
+            with suppress(InboxError):
                 self._database.update_history(self._history(message).end(settlements.release()))
 
     def _forget_history(self, message: Message) -> None:
-        with suppress(InboxError):  # the row is pruned later
+        with suppress(InboxError):  # if this fails, the row is pruned later
             self._database.update_history(self._history(message).forget())
 
     def _history(self, message: Message, max_tries: int | None = None) -> MessageHistory:

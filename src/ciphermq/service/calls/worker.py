@@ -148,7 +148,8 @@ class QueueWorker:
         if self._receiver is not None:
             self._receiver.stop()
         await self._let_calls_end(task)
-        if min(self._ages(), default=1) < 1:  # a call has got its connection meanwhile
+        # A call that was waiting for a connection has started meanwhile, so wait again.
+        if min(self._ages(), default=1) < 1:
             await self._let_calls_end(task)
 
     async def _let_calls_end(self, task: asyncio.Task[None]) -> None:

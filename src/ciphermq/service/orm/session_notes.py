@@ -62,7 +62,8 @@ class SessionNotes:
         if any(_is_collection(value) and _has_work(value) for value in notes.values()):
             _classes_with_work.add(type(self._session))
         new = SavedCommit(notes, scope)
-        # If a commit has lost nothing, the new commit has all of its notes too.
+        # If an earlier commit has lost no notes, the new commit has all of them too, and replaces
+        # it.
         while self.commits and not self.commits[-1].lost and _is_in(self.commits[-1].scope, scope):
             earlier = self.commits.pop().ended
             earlier += new.ended

@@ -164,7 +164,8 @@ def continuing(db: Any) -> AbstractContextManager[Any] | None:
 def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Iterator[Any]:
     outer = session.get_transaction()
     is_outermost = not (enclosing or session.in_nested_transaction()) and (
-        outer is None or outer.origin.name == "AUTOBEGIN"  # not in `with session.begin():`
+        # The session began by itself, and not in the application's `with session.begin():`.
+        outer is None or outer.origin.name == "AUTOBEGIN"
     )
     holds_only_lock = False
     if (connection := session.connection()).dialect.name == "sqlite":
@@ -250,7 +251,8 @@ class _LateTransaction:
         try:
             self._real.enter_context(self._begin_real(self._connection))
         except BaseException:
-            self._connection.begin = self._begin  # the application may catch that, and try again
+            # The application may catch this error and try again, so put our `begin` back.
+            self._connection.begin = self._begin
             raise
         self.is_active = True
         return self

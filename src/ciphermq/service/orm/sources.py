@@ -89,7 +89,7 @@ class AlchemySource:
 
     @property
     def is_async(self) -> bool:
-        """Whether its connections are asynchronous."""
+        """Whether the engine's connections are asynchronous."""
         return bool(self.bind.dialect.is_async)
 
     @property

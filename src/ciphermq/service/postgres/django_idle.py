@@ -108,7 +108,7 @@ class IdleDjangoConnections:
             db.close()
             return
         del import_module("django.db").connections[self._source.alias]
-        db.queries_log.clear()  # this log grows with DEBUG
+        db.queries_log.clear()  # with DEBUG, Django's query log would keep growing
         raw = db.connection
         db.connection = None
         self._idle[db] = (raw, clock.source.monotonic())

@@ -62,6 +62,8 @@ class ServiceInbox(PostgresInbox):
         self._has_claimed = True
         if marks.with_others is not None:
             self.trust_entries()
-        elif searches and self._trusts_entries:  # this connection has another isolation level
+        # This connection has another isolation level, so the write could not search for other
+        # entries. But `admit` may have skipped its lookup, so look up every batch now.
+        elif searches and self._trusts_entries:
             marks = marks._replace(with_others={origin.batch_id for origin, _ in work})
         return (yield from tables.done_before(work, marks))

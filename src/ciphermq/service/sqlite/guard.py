@@ -36,7 +36,7 @@ _REFUSALS: Final = (sqlite3.SQLITE_AUTH, sqlite3.SQLITE_INTERRUPT)
 _log = get_logger("client")
 
 
-@cache  # once, and not for each message
+@cache  # warn once, and not for each message
 def _warn_of_foreign_keys() -> None:
     _log.warning(
         "`PRAGMA foreign_keys` has no effect inside a transaction",

@@ -201,7 +201,8 @@ class SqliteOrmDatabase(SqliteDatabase):
             guarding(raw, rows, owner=connection) as guard,
         ):
             yield guard
-            if getattr(connection, "needs_rollback", False):  # Django has noted an error
+            # Django has noted an error, and would roll back
+            if getattr(connection, "needs_rollback", False):
                 raise broken()
 
     def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:

@@ -111,7 +111,7 @@ class Comparison:
             if (get := record.scalar_fields) is not None and get(sent) == get(got):
                 return None
         except AttributeError:
-            pass  # a field with `init=False` may have no value
+            pass  # a field with `init=False` may be unset, so compare field by field
         for field, part in zip(record.fields, record.parts, strict=True):
             before, after = getattr(sent, field.name, ABSENT), getattr(got, field.name, ABSENT)
             if before is after:

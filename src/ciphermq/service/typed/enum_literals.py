@@ -31,7 +31,7 @@ def json_validator(adapter: TypeAdapter[Any]) -> Callable[[bytes], Any]:
         # By default, pydantic would ignore our copy of a class's schema, and use the class's
         # prebuilt validator.
         return SchemaValidator(schema, _use_prebuilt=False).validate_json
-    except TypeError:  # an older pydantic
+    except TypeError:  # an older pydantic has no `_use_prebuilt`
         return SchemaValidator(schema).validate_json
 
 

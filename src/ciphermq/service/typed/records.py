@@ -120,7 +120,7 @@ def pydantic_field_infos(cls: type) -> dict[str, Any]:
     """Return pydantic's `FieldInfo` for each field, or an empty dict for a class that is not
     pydantic's.
     """
-    # Before pydantic 2.10, only its dataclasses have `__pydantic_fields__`.
+    # Before pydantic 2.10, a model has no `__pydantic_fields__`; only pydantic's dataclasses do.
     is_old_model = not hasattr(cls, "__pydantic_fields__") and is_pydantic(cls)
     return getattr(cls, "model_fields" if is_old_model else "__pydantic_fields__", {})
 

@@ -85,12 +85,12 @@ class TypeShape:
 
     @cached_property
     def has_record(self) -> bool:
-        """Whether it is a class with fields, or has one at any depth."""
+        """Whether the shape is a class with fields, or contains one at any depth."""
         return any(each.kind is Kind.RECORD for each in self.walk())
 
     @cached_property
     def is_pydantic_class(self) -> bool:
-        """Whether it is a model or a dataclass of pydantic."""
+        """Whether the shape is a model or a dataclass of pydantic."""
         return self.kind is Kind.RECORD and records.is_pydantic(self.cls)
 
     @cached_property

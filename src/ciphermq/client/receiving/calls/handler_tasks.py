@@ -64,7 +64,8 @@ async def run_in_tasks(
     async def work(slot: int) -> None:
         await asyncio.sleep(0)  # an eager task would otherwise start before `tasks` is assigned
         task = tasks[slot]
-        # A handler may have swallowed the cancellation that was to end this task.
+        # Check `ending` too, since a handler may have swallowed the cancellation that was to end
+        # this task.
         while not ending.is_set():
             if share.busy and share.busy > _LONGEST_BLOCK:
                 await share.give_way()

@@ -147,7 +147,8 @@ class KeyOrder:
         queues = self._queues
         keys = [self._running[first.key].key]
         calls: list[HandlerCall] = []
-        # The keys are free only during this loop, in which no other worker can take a message.
+        # We free the busy keys so as to take several messages of one key. That is safe, because no
+        # other worker can take a message during this loop.
         queues.free(keys[0])
         try:
             while len(calls) < count:

@@ -75,7 +75,7 @@ class QueueOrder:
         calls = self._calls
         while (message := self._buffer.next_uncounted()) is not None:
             origin = message.origin
-            # This is `identity_of`, without the cost of a function call.
+            # This is `identity_of`, inlined to save a function call.
             key = origin.sender, origin.batch_id, origin.digest, message.index
             earlier = calls.get(key)
             if earlier is None:
@@ -102,7 +102,8 @@ class QueueOrder:
         for call in calls:
             del self._calls[call.key]
         messages = [each for call in calls for each in (call.message, *call.redeliveries)]
-        if self._loop.takes_nothing:  # the buffer's messages may have been requeued already
+        # The buffer's messages may have been requeued already, so these must not go back into it.
+        if self._loop.takes_nothing:
             for message in messages:
                 message.release()
         else:

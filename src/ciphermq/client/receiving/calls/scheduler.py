@@ -340,7 +340,8 @@ class HandlerScheduler:
             for message in (member.message, *member.redeliveries):
                 message.settling.timed_out |= message.bits
                 message.settling.take_away(message.bits, tried=False)
-        # Only the running member stays, so that the others' redeliveries don't wait for its end.
+        # Only the running member stays in the table, so that redeliveries of the other messages
+        # don't wait for its handler to return.
         running = call.message
         for member in call.members:
             if member.message is not running:

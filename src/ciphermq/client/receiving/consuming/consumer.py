@@ -366,7 +366,7 @@ class QueueSubscription:
     async def _start_placeholder(self, connection: BrokerConnection) -> None:
         if self._placeholder is None and connection.hello.takes_transient:
             placeholder = ConsumerDeliveries(connection, CreditWindow(0))
-            with suppress(CipherMQError):  # the suspension must go on without it
+            with suppress(CipherMQError):  # the suspension must go on without a placeholder
                 await connection.consume(self.queue, f"paused-{self._instance}", 0, placeholder)
                 self._placeholder = placeholder
 
@@ -493,7 +493,7 @@ class QueueSubscription:
     def attach(self, connection: BrokerConnection) -> None:
         """Consume on this connection."""
         if self._serving is not None and self._serving.cancelled() and not self._stopping:
-            self._begin_to_serve()  # the program cancelled all tasks
+            self._begin_to_serve()  # the application has cancelled all tasks, so restart ours
         self._changed.set()
 
     def detach(self, connection: BrokerConnection) -> None:
@@ -523,7 +523,7 @@ class QueueSubscription:
 async def _retire(consumer: ConsumerDeliveries) -> None:
     """Cancel a consumer, and keep its unacked messages."""
     if consumer.connection.alive and not consumer.retired:
-        with suppress(NotFound):  # the broker has just ended it, and has said why
+        with suppress(NotFound):  # the broker has just ended the consumer, and said why
             await consumer.connection.cancel(consumer.number, release=False)
     consumer.retired = True
 

@@ -115,7 +115,7 @@ class ConsumerDeliveries:
         delivery = BrokerDelivery(self, frame)
         if not delivery.live:
             raise RemoteProtocolError("the broker delivered none of the messages of a batch")
-        if frame.tag < FIRST_TRANSIENT_TAG:  # the broker counts no switch for the others
+        if frame.tag < FIRST_TRANSIENT_TAG:  # transient deliveries count as no switch
             self.had_delivery = True
         if self._credit is not None:
             self._credit.delivered(delivery.live.bit_count(), len(frame.sealed))
@@ -277,7 +277,9 @@ class BrokerDelivery:
 
     @property
     def lost(self) -> bool:
-        """Whether its consumer or connection is lost, so that the messages are redelivered."""
+        """Whether the delivery's consumer or connection is lost, so that the broker
+        redelivers it.
+        """
         return self._consumer.revoked or not self._consumer.connection.alive
 
     async def read_chunk(self, number: int) -> bytes:

@@ -76,7 +76,8 @@ class QueueEvidence:
         self.unanswered = 0
         self.max_tries = None
         self.skew_ms = consumer.connection.skew_ms
-        if consumer.started_ms:  # either clock may have been set since the connection began
+        # Prefer the time in this answer: either clock may have been set since the connection began.
+        if consumer.started_ms:
             self.skew_ms = consumer.started_ms - now_ms()
         self.sees_others = switches is not None
         self.exact = consumer.connection.hello.guarantees.get("counts", False)
@@ -106,7 +107,7 @@ class QueueEvidence:
         """Bring `max_tries` up to date, if the broker answers."""
         if (consumer := self._live_consumer()) is not None:
             row = await _queue_row(consumer.connection, self.queue)
-            # A row leaves out the properties that have their defaults.
+            # The broker's row omits properties that have their default values.
             if row and consumer.max_tries is not None:
                 self.max_tries = max(_number(row, "max_tries"), 0) or limits.MAX_TRIES
 
@@ -138,7 +139,8 @@ class QueueEvidence:
             others = _number(row, "consumers") > 1
         self.contested |= others
         self._had_others |= others
-        # A cluster's server doesn't know what is unacked at the other servers.
+        # A server in a cluster doesn't know what is unacked at the other servers. So with other
+        # consumers, we can't trust that the queue is empty.
         return QueueLook(empty and (self.exact or not others), _number(row, "ttl_ms") > 0)
 
 
@@ -148,7 +150,8 @@ async def _queue_row(connection: BrokerConnection, queue: str) -> dict[str, Any]
             rows = await connection.request(frames.List, what="queues", prefix=queue, exact=True)
     except (CipherMQError, TimeoutError):
         return {}
-    # An older broker lists all names that begin with this one, in order.
+    # An older broker ignores `exact`, and lists all queues with this prefix in order. So ours is
+    # the first.
     row = rows[0] if isinstance(rows, list) and rows else None
     return row if isinstance(row, dict) and row.get("name") == queue else {}
 
