@@ -320,8 +320,8 @@ class HandlerCaller(Settler):
         not be called."""
         database = self._database
         with self._pausing_in_outages():
-            # A broker that has lost its data gets a whole backlog resent. A resent message that has
-            # no row has never failed, so we avoid a write for it.
+            # A broker that has lost its data gets a whole backlog resent. To avoid a write for each
+            # of those messages, we record a resent message only if it has a row.
             if not (
                 message.redelivered or database.update_history(self._history(message).exists())
             ):

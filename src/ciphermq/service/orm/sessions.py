@@ -164,7 +164,7 @@ def continuing(db: Any) -> AbstractContextManager[Any] | None:
 def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Iterator[Any]:
     outer = session.get_transaction()
     is_outermost = not (enclosing or session.in_nested_transaction()) and (
-        # The session began by itself, and not in the application's `with session.begin():`.
+        # The application is not inside its own `with session.begin():` block.
         outer is None or outer.origin.name == "AUTOBEGIN"
     )
     holds_only_lock = False
