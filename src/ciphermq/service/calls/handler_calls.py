@@ -217,7 +217,9 @@ class HandlerCaller(Settler):
 
     def key_of(self, key: Callable[[Any], Hashable], message: Message) -> Hashable:
         """Return the message's key, or a unique object if decoding or `key` fails. The message's
-        call then fails in the same way, and counts as an attempt."""
+        call then meets the same error. It rejects a payload that can't be decoded, and counts an
+        error of `key` as a failed attempt.
+        """
         try:
             found = key(self._handler.decode(message))
             hash(found)

@@ -201,7 +201,7 @@ class SqliteOrmDatabase(SqliteDatabase):
             guarding(raw, rows, owner=connection) as guard,
         ):
             yield guard
-            # Django has noted an error, and would roll back
+            # If Django has noted an error, it would roll back instead of committing.
             if getattr(connection, "needs_rollback", False):
                 raise broken()
 
