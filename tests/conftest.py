@@ -130,7 +130,8 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    return parts.is_left_out(collection_path, config.option.part) or None
+    is_of_other_part = parts.is_left_out(collection_path, config.option.part)
+    return is_of_other_part or extended.is_left_out(collection_path) or None
 
 
 @pytest.hookimpl(trylast=True)  # after the selection by -k and -m

@@ -17,7 +17,7 @@ Capture = pytest.CaptureFixture[str]
 
 __all__ = ["broker", "deployment"]
 
-pytestmark = pytest.mark.usefixtures("broker")
+pytestmark = [pytest.mark.usefixtures("broker"), pytest.mark.extended]
 
 
 def printed(capsys: Capture, *words: str) -> list[list[str]]:
@@ -69,7 +69,6 @@ def test_deleting_asks_first(capsys: Capture) -> None:
     assert run(["queues", "delete", "jobs", "--if-empty", "--if-unused"]) == 0
 
 
-@pytest.mark.extended
 def test_exchanges_and_bindings(tmp_path: Path, capsys: Capture) -> None:
     assert run(["queues", "declare", "jobs"]) == 0
     assert run(["exchanges", "declare", "news", "--type", "topic"]) == 0
@@ -119,7 +118,6 @@ def test_peek_shows_what_can_be_seen_without_a_key(tmp_path: Path, capsys: Captu
     assert run_json(capsys, "peek", "bob", "--count", "0")[0] == 2  # before anybody is asked
 
 
-@pytest.mark.extended
 def test_dead_letters_that_a_full_queue_does_not_take_are_named(
     tmp_path: Path, capsys: Capture
 ) -> None:
@@ -136,7 +134,6 @@ def test_dead_letters_that_a_full_queue_does_not_take_are_named(
     assert re.findall(r"\d+|dead\.small|full", said) == ["1", "dead.small", "1", "full"]
 
 
-@pytest.mark.extended
 def test_dead_letters_are_listed_and_redriven(tmp_path: Path, capsys: Capture) -> None:
     (tmp_path / "in").write_text("one\ntwo\n")
     assert run(["queues", "declare", "jobs", "--max-tries", "1"]) == 0

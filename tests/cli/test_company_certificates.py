@@ -21,6 +21,8 @@ from support import odd_certificates as odd
 from support.broker import running_broker
 from support.deployment import make_deployment
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 BOTH = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)

@@ -36,6 +36,8 @@ from support.broker import running_broker
 from support.clients import set_timeouts
 from support.deployment import Deployment, make_deployment, now_ms
 
+pytestmark = pytest.mark.extended
+
 CLIENT, SERVER = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
 SPIFFE = "spiffe://example.org/ns/shop/sa/billing"
 DEDICATED = {"dedicated_issuer": True, "crl_path": None}

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.extended
+
 PROGRAM = """
 import signal, sys
 from ciphermq import __main__

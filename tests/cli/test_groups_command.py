@@ -16,6 +16,8 @@ from cli.stored import run_json
 from support.background import background_broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 GROUP = "alice/jobs"
 
@@ -108,14 +110,12 @@ def test_completion(deployment: Deployment) -> None:
     assert complete("bo") == complete("", "nobody") == []
 
 
-@pytest.mark.extended
 def test_a_mounted_owner_lists_the_groups_in_its_state(deployment, capsys, tmp_path, monkeypatch):
     monkeypatch.setenv("CIPHERMQ_STATE_HOME", str(tmp_path / "state"))
     _, made = run_json(capsys, "groups", "create", GROUP, "bob")
     assert run_json(capsys, "groups", "list") == (0, [made])
 
 
-@pytest.mark.extended
 def test_the_owner_is_shown_the_record_that_its_connection_makes(deployment, capsys):
     run_json(capsys, "groups", "create", GROUP, "bob")
     deployment.revoke("bob")

@@ -24,6 +24,8 @@ from support.deployment import Deployment, now_ms
 from support.softhsm import PIN, SoftHsm, make_softhsm
 from support.terminal import Terminal
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["broker", "deployment"]
 
 Capture = pytest.CaptureFixture[str]
@@ -141,7 +143,6 @@ def test_tokens_of_one_label_are_told_apart_by_their_numbers(hsm: SoftHsm, capsy
         assert [key["id"] for key in found["keys"]] == [f"0{number}"]
 
 
-@pytest.mark.extended
 def test_a_pin_comes_from_a_file_or_the_prompt(
     hsm: SoftHsm, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,7 +180,6 @@ def received_by_carol(capsys: Capture) -> str:
     return out
 
 
-@pytest.mark.extended
 def test_from_an_identity_on_a_token_to_its_messages(
     hsm: SoftHsm, deployment: Deployment, broker: Broker, capsys: Capture
 ) -> None:
@@ -216,7 +216,6 @@ def test_messages_by_a_key_that_wants_the_pin_each_time(
     assert received_by_carol(capsys) == "one\ntwo\n"
 
 
-@pytest.mark.extended
 def test_a_terminal_shows_that_a_token_is_waited_for(
     hsm: SoftHsm, broker: Broker, capsys: Capture, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -281,7 +280,6 @@ def test_options_that_need_a_token(hsm: SoftHsm, deployment: Deployment, capsys:
 # --- wrapping -------------------------------------------------------------------------------------
 
 
-@pytest.mark.extended
 def test_an_identitys_files_and_back(
     hsm: SoftHsm, deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,8 @@ from support.deployment import Deployment, now_ms
 from support.nowhere import NOWHERE
 from support.terminal import Terminal
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 
@@ -99,7 +101,6 @@ def test_a_renewal_without_a_broker_is_kept_for_later(
     assert kept.version > done["version"]
 
 
-@pytest.mark.extended
 def test_a_renewal_is_registered(deployment: Deployment, broker: None, capsys: Capture) -> None:
     before = deployment.load("bob").current_key.key_id.hex()
     status, done = run_json(capsys, "keys", "renew", "--identity", "bob")
@@ -165,7 +166,6 @@ def test_never_seen_and_no_broker(deployment: Deployment, capsys: Capture) -> No
 # --- a changed certificate key --------------------------------------------------------------------
 
 
-@pytest.mark.extended
 def test_a_changed_key_is_shown_with_its_reason(
     deployment: Deployment, broker: None, capsys: Capture
 ) -> None:
@@ -212,7 +212,6 @@ def test_it_is_not_trusted_where_nobody_can_compare(
     assert run_json(capsys, "keys", "list") == (0, [])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("answer", "status"), [("y", 0), ("n", 130)])
 def test_a_person_compares(
     deployment: Deployment, broker: None, capsys: Capture, answer: str, status: int

@@ -41,6 +41,8 @@ from support.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.released import environment
 from support.small_disk import small_disk
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 BATCHES = 40
 
@@ -538,7 +540,6 @@ def use_database(server: Path, postgres: Postgres, database: str) -> None:
     config.write_text(f"{embedded}\n[database]\n{lines}")
 
 
-@pytest.mark.extended
 @pytest.mark.needs("cluster")
 def test_a_move_to_a_cluster_needs_the_old_catalog(server: Path) -> None:
     with Postgres(required_binaries()) as postgres:
@@ -550,7 +551,6 @@ def test_a_move_to_a_cluster_needs_the_old_catalog(server: Path) -> None:
             start(server)
 
 
-@pytest.mark.extended
 def test_a_catalog_in_postgresql(server: Path, capsys: Capture) -> None:
     with Postgres(required_binaries()) as postgres:
         use = partial(use_database, server, postgres)
@@ -580,7 +580,6 @@ def test_a_catalog_in_postgresql(server: Path, capsys: Capture) -> None:
     assert run(["journal", "verify", str(server)]) == 0, "also while the database is down"
 
 
-@pytest.mark.extended
 @pytest.mark.needs("cluster")
 def test_a_server_of_a_cluster_may_lose_its_data_directory(server: Path) -> None:
     config = server / "config.toml"
@@ -599,7 +598,6 @@ def test_a_server_of_a_cluster_may_lose_its_data_directory(server: Path) -> None
     asyncio.run(check_before_start(settings, config))
 
 
-@pytest.mark.extended
 def test_released_brokers_and_this_one_share_a_directory(
     each_release: Path, tmp_path: Path
 ) -> None:

@@ -15,7 +15,7 @@ from cli.live import broker, deployment, receive, send
 
 __all__ = ["broker", "deployment"]
 
-pytestmark = pytest.mark.usefixtures("broker")
+pytestmark = [pytest.mark.usefixtures("broker"), pytest.mark.extended]
 
 
 @pytest.fixture

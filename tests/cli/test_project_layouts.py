@@ -10,6 +10,8 @@ import pytest
 
 from ciphermq.cli.messages.run import load_service
 
+pytestmark = pytest.mark.extended
+
 SERVICE = 'import ciphermq\nservice = ciphermq.Service("billing", database="billing.db")\n'
 HANDLER = """
 from {module} import service

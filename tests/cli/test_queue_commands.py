@@ -14,7 +14,7 @@ Capture = pytest.CaptureFixture[str]
 
 __all__ = ["broker", "deployment"]
 
-pytestmark = pytest.mark.usefixtures("broker")
+pytestmark = [pytest.mark.usefixtures("broker"), pytest.mark.extended]
 
 
 def fields(capsys: Capture, command: str) -> dict[str, str]:

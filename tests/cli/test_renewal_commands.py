@@ -30,6 +30,8 @@ from support.self_renewal import (
 )
 from support.systemd import USER, verified
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 
@@ -126,7 +128,6 @@ def test_a_restored_deployment_takes_revocations_over_from_its_mounts(
     assert files.read_crls(mounts / "bob") == (made.authority.revocation_list().der,)
 
 
-@pytest.mark.extended
 def test_nothing_but_its_own_commands_stops_when_the_administrator_has_expired(
     tmp_path: Path, capsys: Capture
 ) -> None:

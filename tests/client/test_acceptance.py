@@ -20,6 +20,8 @@ from ciphermq.testing import TemporaryBroker
 from support.broker import Broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 Join = Callable[..., Awaitable[Client]]
 LARGE = bytes(limits.MIB + limits.MIB // 2)
 
@@ -246,7 +248,6 @@ def test_a_mistake_is_refused_before_anything_is_received(options: dict[str, Any
         Acceptance.of(**{"routes": None, "senders": None, "max_size": None} | options)
 
 
-@pytest.mark.extended
 def test_without_async() -> None:
     with (
         TemporaryBroker() as broker,
@@ -260,7 +261,6 @@ def test_without_async() -> None:
         assert bob.fetch(senders="bob") == []
 
 
-@pytest.mark.extended
 async def test_a_batch_for_a_group_that_withholds_its_key_is_dead_lettered(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

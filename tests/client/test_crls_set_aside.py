@@ -15,6 +15,8 @@ from ciphermq.errors import MalformedFrame, ResourceLimit
 from support.broker import running_broker
 from support.self_renewal import ago, enrolled_deployment, taking_crls
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def made(tmp_path):

@@ -23,6 +23,8 @@ from support.failover import replicated
 from support.pruning import prune_in_the_past
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 ENTRY = "INSERT INTO ciphermq_inbox_done VALUES (%s, 'alice', 'bob', 0, %s)"
 
 

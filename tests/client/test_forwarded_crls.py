@@ -31,6 +31,8 @@ from support.broker import Broker
 from support.deployment import Deployment, make_deployment, now_ms
 from support.odd_certificates import DAY_MS
 
+pytestmark = pytest.mark.extended
+
 Join = Callable[..., Awaitable[Client]]
 
 

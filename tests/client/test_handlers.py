@@ -22,6 +22,8 @@ from ciphermq.errors import UsageError, WaitTimeout
 from support.background import background_broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -58,7 +60,6 @@ class Database:
         assert all(wait >= 0.025 * 2**number for number, wait in enumerate(waits))
 
 
-@pytest.mark.extended
 async def test_an_outage_costs_no_delivery_attempt(bob: Client) -> None:
     await bob.declare_queue("work", max_tries=1)
     await bob.sender("bob", queue="work").send(b"x")
@@ -73,7 +74,6 @@ async def test_an_outage_costs_no_delivery_attempt(bob: Client) -> None:
     database.check()
 
 
-@pytest.mark.extended
 def test_an_outage_costs_no_delivery_attempt_in_sync(in_sync: sync.Client) -> None:
     in_sync.declare_queue("work", max_tries=1)
     in_sync.sender("bob", queue="work").send(b"x")
@@ -88,7 +88,6 @@ def test_an_outage_costs_no_delivery_attempt_in_sync(in_sync: sync.Client) -> No
     database.check()
 
 
-@pytest.mark.extended
 async def test_a_pause_outlasts_the_queues_ack_timeout(
     bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

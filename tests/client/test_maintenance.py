@@ -20,6 +20,8 @@ from support.broker import TIMEOUT, Broker, running_broker
 from support.deployment import Deployment
 from support.self_renewal import ago, enrolled_deployment, request_of, taking_crls
 
+pytestmark = pytest.mark.extended
+
 Logs = pytest.LogCaptureFixture
 
 

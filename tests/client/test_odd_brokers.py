@@ -29,6 +29,8 @@ from ciphermq.transport.tcp_connection import TcpTlsConnection
 from ciphermq.transport.tls import ALPN
 from support.deployment import Deployment, now_ms
 
+pytestmark = pytest.mark.extended
+
 Answer = Callable[[FrameConnection, Frame], None]
 
 
@@ -95,7 +97,6 @@ async def odd_broker(
         odd.stop()
 
 
-@pytest.mark.extended
 async def test_a_broker_that_stalls_before_its_hello_is_waited_for(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,7 +134,6 @@ async def test_a_broker_that_never_answers(deployment: Deployment) -> None:
         assert re.search(r"STATUS.* 0\.3 s", str(outcomes[0]))
 
 
-@pytest.mark.extended
 async def test_a_receiver_that_gets_no_answer_goes_on_trying(deployment: Deployment) -> None:
     async with (
         odd_broker(deployment, request_timeout=0.3) as (odd, alice),
@@ -214,7 +214,6 @@ async def test_a_broker_that_closes_with_a_reason(deployment: Deployment) -> Non
             await alice.purge("q")
 
 
-@pytest.mark.extended
 async def test_reconnects_back_off_if_each_connection_is_aborted(deployment: Deployment) -> None:
     odd = Odd(deployment)
     url = odd.start()
@@ -228,7 +227,6 @@ async def test_reconnects_back_off_if_each_connection_is_aborted(deployment: Dep
     odd.stop()
 
 
-@pytest.mark.extended
 async def test_reconnects_back_off_if_each_connection_is_to_be_replaced(
     deployment: Deployment,
 ) -> None:
@@ -323,7 +321,6 @@ async def test_bytes_that_are_no_batch_go_to_the_dead_letters(deployment: Deploy
 # --- ones that want this machine's memory ---------------------------------------------------------
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("result", [1 << 40, [0] * 9, "text", None], ids=repr)
 async def test_a_broker_that_answers_with_the_wrong_type(
     deployment: Deployment, result: object
@@ -406,7 +403,6 @@ def _nothing(link: FrameConnection) -> None:
     _deliver(link, 1, b"\0")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("then", "said"),
     [(_more_than_its_credit, "credit"), (_nothing, "none")],

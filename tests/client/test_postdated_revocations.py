@@ -24,6 +24,8 @@ from support.broker import running_broker
 from support.deployment import Deployment, now_ms
 from support.self_renewal import ago, certificate_of, enrolled_deployment, taking_crls
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def made(tmp_path: Path) -> Deployment:

@@ -28,6 +28,8 @@ from support.databases import Database
 from support.deployment import Deployment
 from support.pruning import prune_in_the_past
 
+pytestmark = pytest.mark.extended
+
 NOW = now_ms()
 BATCH = ids.new_batch_id(NOW)
 
@@ -284,7 +286,6 @@ async def test_threads_of_a_blocking_receiver_share_it(
     assert effects(database) == ["a", "b"]
 
 
-@pytest.mark.extended
 async def test_a_lost_database_connection_costs_no_delivery_attempt(
     alice: Client, bob: Client, inbox: PostgresInbox, database: Database
 ) -> None:

@@ -32,7 +32,7 @@ from support.broker import Broker
 from support.deployment import Deployment
 from support.engines import client_only, short_timeouts
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -56,7 +56,6 @@ async def test_asking_for_the_next_acks_the_one_before(
     await broker.holds("bob", 0, 0)
 
 
-@pytest.mark.extended
 async def test_an_exception_nacks_the_current_message_and_requeues_the_rest(
     broker: Broker, bob: Client, five: list[bytes]
 ) -> None:
@@ -74,7 +73,6 @@ async def test_an_exception_nacks_the_current_message_and_requeues_the_rest(
     assert found == [(payload, True, 1) for payload in (b"3", b"4", b"2")]
 
 
-@pytest.mark.extended
 async def test_release_counts_no_attempt_and_may_have_a_delay(
     broker: Broker, bob: Client, alice: Client
 ) -> None:
@@ -257,7 +255,6 @@ async def test_a_limit_delivers_no_more_and_requeues_the_rest(
     await broker.holds("bob", 1, 0)
 
 
-@pytest.mark.extended
 @client_only
 async def test_an_idle_receiver_flushes_its_acks(
     broker: Broker, bob: Client, five: list[bytes]
@@ -472,7 +469,6 @@ async def test_a_queue_that_goes_away(broker: Broker, bob: Client) -> None:
             await waiting
 
 
-@pytest.mark.extended
 @short_timeouts
 async def test_work_that_takes_long_can_be_renewed(
     broker: Broker, alice: Client, bob: Client
@@ -691,7 +687,6 @@ async def test_a_deleted_inbox_is_made_again_by_its_owner(
     assert message.payload == b"x"
 
 
-@pytest.mark.extended
 @client_only
 async def test_a_transaction_leaves_the_prefetch_as_it_was(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path

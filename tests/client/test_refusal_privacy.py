@@ -21,6 +21,8 @@ from support.broker import Broker
 from support.deployment import now_ms
 from support.pruning import prune_in_the_past
 
+pytestmark = pytest.mark.extended
+
 HOSTILE = "x\n12:00:00 forged\x1b[2J\x9b\u202e"
 
 

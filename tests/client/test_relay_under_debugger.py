@@ -9,10 +9,14 @@ import pdb  # noqa: T100 - the debugger is the subject
 import sqlite3
 from contextlib import closing
 
+import pytest
+
 from ciphermq import Outbox
 from ciphermq._common import debugger
 from ciphermq.client.sqlite import SqliteStore
 from support.waiting import until_async
+
+pytestmark = pytest.mark.extended
 
 LOCKED = "the outbox can't be used for now"
 

@@ -19,6 +19,8 @@ from ciphermq.protocol import keyrecord
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment, now_ms
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def alice(deployment: Deployment) -> Identity:

@@ -18,7 +18,7 @@ from support.broker import Broker
 from support.deployment import Deployment
 from support.engines import client_only, short_timeouts
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -89,7 +89,6 @@ async def test_only_the_client_that_was_asked_answers(
         assert (await alice.request("bob", "?", timeout=60)).text == "bob's"
 
 
-@pytest.mark.extended
 @short_timeouts
 async def test_no_reply_in_time(broker: Broker, alice: Client, bob: Client) -> None:
     with pytest.raises(WaitTimeout, match=r"'bob'.* 3 s.*answered"):
@@ -108,7 +107,6 @@ async def test_a_late_reply_is_no_error(broker: Broker, alice: Client, bob: Clie
     assert (await late.reply("later") is None) != broker.differs("requests")
 
 
-@pytest.mark.extended
 @pytest.mark.differs("`max_messages`")
 async def test_an_inbox_that_stays_full_is_the_reason(
     broker: Broker, alice: Client, bob: Client
@@ -122,7 +120,6 @@ async def test_an_inbox_that_stays_full_is_the_reason(
         await alice.request("bob", "?", timeout=3)
 
 
-@pytest.mark.extended
 @short_timeouts
 async def test_a_lost_connection_is_the_reason(broker: Broker, alice: Client, bob: Client) -> None:
     async with answering(bob, echo):
@@ -202,7 +199,6 @@ async def test_reply_queues_of_the_dead_are_deleted(
     assert reply_queues(broker) == [queue]
 
 
-@pytest.mark.extended
 @short_timeouts
 def test_without_async() -> None:
     with (

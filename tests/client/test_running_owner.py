@@ -14,6 +14,8 @@ from ciphermq.protocol.grouprecord import GroupRecord
 from support.broker import Broker
 from support.deployment import Deployment, now_ms
 
+pytestmark = pytest.mark.extended
+
 Join = Callable[..., Awaitable[Client]]
 GROUP = "alice/jobs"
 

@@ -22,6 +22,8 @@ from ciphermq.client.sending import sender
 from ciphermq.errors import UsageError
 from support.broker import Broker
 
+pytestmark = pytest.mark.extended
+
 SIZE = 5 * PAYLOAD_CHUNK
 
 

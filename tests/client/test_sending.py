@@ -34,7 +34,7 @@ from support.deployment import Deployment, now_ms
 from support.engines import client_only, short_timeouts
 from support.lossy_proxy import LossyProxy
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -296,7 +296,6 @@ async def test_what_has_come_goes_while_its_source_waits(
     assert await received(bob, 3) == [b"0", b"1", b"2"]
 
 
-@pytest.mark.extended
 @client_only
 async def test_messages_that_come_while_a_batch_is_in_flight_share_batches(
     broker: Broker, bob: Client, join: Join
@@ -419,7 +418,6 @@ async def test_a_full_queue_is_waited_for(broker: Broker, alice: Client, bob: Cl
     await sending
 
 
-@pytest.mark.extended
 async def test_a_batch_that_one_of_two_queues_refuses_is_stored_nowhere_or_says_so(
     broker: Broker, bob: Client
 ) -> None:
@@ -451,7 +449,6 @@ def two_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ciphermq.client.sending.window.Backoff", TwoRetries)
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("two_retries")
 @pytest.mark.differs("`max_messages`")
 async def test_a_full_queue_holds_nobody_else_up(alice: Client, bob: Client) -> None:
@@ -470,7 +467,6 @@ async def test_a_full_queue_holds_nobody_else_up(alice: Client, bob: Client) -> 
     assert await bob.purge("small") == 1
 
 
-@pytest.mark.extended
 @pytest.mark.differs("`max_messages`")
 async def test_what_is_still_sent_for_others_is_not_called_refused(
     broker: Broker, alice: Client, bob: Client
@@ -488,7 +484,6 @@ async def test_what_is_still_sent_for_others_is_not_called_refused(
     assert await received(bob, 2, "small") == [b"first", b"second"]
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("two_retries")
 @pytest.mark.differs("`max_messages`")
 async def test_what_is_refused_together_is_withdrawn_together(
@@ -566,7 +561,6 @@ async def test_a_wrong_clock_is_found_out_before_anything_is_sealed(
 # --- waiting ------------------------------------------------------------------------------------
 
 
-@pytest.mark.extended
 @short_timeouts
 async def test_a_silent_broker_causes_a_timeout(broker: Broker, bob: Client, join: Join) -> None:
     async with LossyProxy(broker.port) as proxy:
@@ -580,7 +574,6 @@ async def test_a_silent_broker_causes_a_timeout(broker: Broker, bob: Client, joi
             await sender.send_many([b"c"])
 
 
-@pytest.mark.extended
 @short_timeouts
 async def test_without_a_connection_the_error_says_since_when_and_why(
     broker: Broker, bob: Client, join: Join
@@ -597,7 +590,6 @@ async def test_without_a_connection_the_error_says_since_when_and_why(
     await broker.start()
 
 
-@pytest.mark.extended
 @client_only
 async def test_a_fast_sender_gets_backpressure(broker: Broker, bob: Client, join: Join) -> None:
     async with LossyProxy(broker.port) as proxy:

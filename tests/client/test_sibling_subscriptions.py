@@ -16,7 +16,7 @@ from support.broker import Broker
 from support.deployment import Deployment
 from support.engines import Engine, client_only
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -216,7 +216,6 @@ def test_without_async(deployment: Deployment, engine: Engine) -> None:
             assert [each.result() for each in read] == [["eu.de"] * 3, ["us.ny"] * 3]
 
 
-@pytest.mark.extended
 @client_only
 @pytest.mark.usefixtures("orders")
 async def test_a_hung_subscription_holds_nothing_from_its_sibling(

@@ -19,6 +19,8 @@ from ciphermq.client.sending.window import InFlightBatch
 from ciphermq.protocol.cmq2.frames import DeliverFrame, Ok
 from ciphermq.server.journal import OsFiles
 
+pytestmark = pytest.mark.extended
+
 
 async def test_a_disk_that_hangs_after_fast_syncs_stalls_no_other_connection(
     alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch

@@ -12,7 +12,7 @@ from support.broker import Broker
 from support.deployment import Deployment
 from support.engines import Engine, client_only
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 
 async def test_subscribing_takes_the_right_to_the_exchange(
@@ -46,7 +46,6 @@ def test_without_async(deployment: Deployment, engine: Engine) -> None:
             bob.unsubscribe("news")
 
 
-@pytest.mark.extended
 @client_only
 async def test_a_receiver_that_the_broker_keeps_refusing_says_why(
     broker: Broker, alice: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

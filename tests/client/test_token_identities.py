@@ -49,6 +49,8 @@ from support.deployment import Deployment, now_ms
 from support.faulty import Faults, put_between
 from support.softhsm import PIN, SoftHsm, make_softhsm
 
+pytestmark = pytest.mark.extended
+
 Join = Callable[..., Awaitable[Client]]
 URL = "cmq://queue.example.org:7443"
 
@@ -404,7 +406,6 @@ async def test_sending_waits_for_a_token_and_goes_on(
         assert [message.payload async for message in messages] == [b"patience"]
 
 
-@pytest.mark.extended
 async def test_sending_fails_after_its_timeout(
     deployment: Deployment, broker: Broker, join: Join, hsm: SoftHsm, faults: Faults, bob: Client
 ) -> None:
@@ -605,7 +606,6 @@ def test_an_answer_must_bring_both(tmp_path: Path, deployment: Deployment, hsm: 
 # --- files that a token opens ---------------------------------------------------------------------
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("phrase", [None, "mine"])
 def test_any_identity_is_wrapped_and_unwrapped(
     deployment: Deployment, hsm: SoftHsm, phrase: str | None

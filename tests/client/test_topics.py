@@ -18,7 +18,7 @@ from ciphermq.server.settings.access_rules import AccessRule
 from ciphermq.service import topology
 from support.engines import client_only
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 QUEUE = "bob/topic:orders"
 
@@ -64,7 +64,6 @@ def publish(service, *texts, **options):
         return [service.send(db, text, **options) for text in texts]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("former", ["never started", "without the handler", "lost its queue"])
 async def test_a_late_subscriber_gets_all_with_an_inboxes_rules(former, broker, join, serving):
     restrict(broker, alice="queue:bob", bob="queue:alice/receipts-*")

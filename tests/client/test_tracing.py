@@ -19,6 +19,8 @@ from ciphermq import Client, Message, Outbox
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.testing import TemporaryBroker
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def exporter() -> Iterator[InMemorySpanExporter]:

@@ -16,6 +16,8 @@ from support.broker import TIMEOUT, Broker, running_broker
 from support.clients import Join
 from support.deployment import Deployment, now_ms
 
+pytestmark = pytest.mark.extended
+
 KEYS = {files.V1_PRIVATE_KEY: b"A" * 43 + b"=", files.V1_PUBLIC_KEY: b"E" * 43 + b"="}
 
 

@@ -22,6 +22,8 @@ import ciphermq
 from ciphermq.errors import CipherMQError, ConnectionLost, UnknownReceiver, UsageError
 from ciphermq.protocol.cmq2 import frames
 
+pytestmark = pytest.mark.extended
+
 NEVER_RIGHT = (object(), 1j, math.nan)
 SOMETIMES_RIGHT = (
     *(None, -1, 0.5, 2**64, 10**400, math.inf, b"x", [None], {"key": 1}),
@@ -113,7 +115,6 @@ async def faults_of(target, without="", **valid):
     return faults
 
 
-@pytest.mark.extended
 async def test_no_argument_of_any_method_breaks_the_connection(alice, bob, broker, tmp_path):
     await bob.register_key()
     await bob.declare_queue("held")
@@ -133,7 +134,6 @@ async def test_no_argument_of_any_method_breaks_the_connection(alice, bob, broke
     assert broker.queue("dead.bob") == (1, 0)
 
 
-@pytest.mark.extended
 async def test_the_blocking_client_refuses_the_same(bob, broker, tmp_path):
     await bob.register_key()
     await bob.declare_queue("absent")

@@ -13,6 +13,8 @@ from ciphermq.client.sync.loop import called
 from kombu import Consumer, Message, Producer, Queue
 from support.kombu_connections import SOON, Connect, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def results_of(thread: str) -> Queue:
     return Queue(str(uuid3(NAMESPACE_OID, thread)), auto_delete=True)

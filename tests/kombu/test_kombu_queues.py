@@ -15,7 +15,7 @@ from support.broker import Broker
 from support.engines import client_only
 from support.kombu_connections import SOON, Connect, drained, wait_until
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 
 @pytest.mark.parametrize("auto_delete", [False, True])
@@ -164,7 +164,6 @@ def filled(connection: Connection, **messages: int) -> list[Queue]:
     return queues
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("prefetch", [1, 3])
 def test_a_busy_consumer_leaves_the_other_queues_to_others(
     connect: Connect, broker: Broker, prefetch: int
@@ -188,7 +187,6 @@ def test_a_busy_consumer_leaves_the_other_queues_to_others(
     assert not [name for name in broker.engine.queue_names() if name.startswith(f"dead.{prefix}")]
 
 
-@pytest.mark.extended
 def test_a_full_channel_asks_for_no_more(connect: Connect, broker: Broker) -> None:
     connection = connect(path="paused")
     queues = filled(connection, first=1, second=0)

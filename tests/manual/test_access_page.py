@@ -12,6 +12,8 @@ from ciphermq.cli.main import run
 from support.background import background_broker
 from support.deployment import make_deployment
 
+pytestmark = pytest.mark.extended
+
 PAGE = (Path(__file__).resolve().parents[2] / "docs/guides/access.md").read_text()
 
 

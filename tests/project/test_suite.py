@@ -10,14 +10,16 @@ from pathlib import Path
 
 import pytest
 
+from support import extended
 from support.released import environment
 from support.soak import SOAK
 from support.workers import slow_first
 
+pytestmark = pytest.mark.extended
+
 IGNORED = "import signal; print([n for n in (1, 2, 3) if signal.getsignal(n) is signal.SIG_IGN])"
 
 
-@pytest.mark.extended
 def test_processes_of_a_suite_in_the_background_get_signals() -> None:
     suite = (
         f"import conftest, os, sys; os.execv(sys.executable, [sys.executable, '-c', {IGNORED!r}])"
@@ -52,6 +54,24 @@ def test_the_order_for_workers_keeps_every_test(
 ) -> None:
     items = request.session.items
     assert Counter(slow_first(items, workers)) == Counter(items)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_left_out"),
+    [
+        ("pytestmark = pytest.mark.extended", True),
+        ("pytestmark = [\n    pytest.mark.slow,\n    pytest.mark.extended,\n]", True),
+        ("pytestmark = [pytest.mark.slow]\n@pytest.mark.extended\ndef test_one(): ...", False),
+        ("pytestmark = pytest.mark.slow\n@pytest.mark.extended\ndef test_one(): ...", False),
+    ],
+)
+def test_make_test_skips_the_import_only_of_a_wholly_extended_file(
+    text: str, is_left_out: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (path := tmp_path / "test_file.py").write_text(text)
+    for is_everyday_run in (True, False):
+        monkeypatch.setattr(extended, "_is_everyday_run", is_everyday_run)
+        assert extended.is_left_out(path) == (is_left_out and is_everyday_run)
 
 
 def test_released_code_runs_instead_of_todays(each_release: Path) -> None:

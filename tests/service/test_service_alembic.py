@@ -20,6 +20,8 @@ from ciphermq import Service
 from ciphermq._common import old_alembic
 from support.pages import programs
 
+pytestmark = pytest.mark.extended
+
 FLASK_APP = """
 from flask import Flask
 from flask_migrate import Migrate
@@ -112,7 +114,6 @@ def test_the_guides_filter_works_without_the_plugin(engine, run_service):
     assert changes(engine, MetaData(), include_name=options["include_name"], **without) == []
 
 
-@pytest.mark.extended
 def test_flask_migrate_leaves_our_tables(engine, run_service, tmp_path):
     ours = run_service()
     url = engine.url.render_as_string(hide_password=False)

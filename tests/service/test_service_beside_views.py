@@ -29,6 +29,8 @@ from ciphermq.testing import InlineBroker
 from support.databases import django_connection
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 ROWS = 5
 
 
@@ -288,7 +290,6 @@ async def test_a_plain_sessionmaker_may_make_asynchronous_sessions(is_late, file
 # --- backlogs ---
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("is_orm", [False, True])
 def test_a_view_writes_while_many_handlers_have_a_backlog(
     is_orm, file, engine, broker, monkeypatch

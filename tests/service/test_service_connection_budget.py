@@ -18,6 +18,8 @@ from support.handler_stacks import Stack
 from support.tenancy import tenant_on
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 WAITING = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'advisory' AND datname = '{}'"
 OF_POOL = "half of the application's pool"
 OF_ROLE = "half of its role's connection limit"

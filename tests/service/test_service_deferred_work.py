@@ -14,6 +14,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_sessio
 from ciphermq import Service
 from ciphermq.service.orm.session_notes import SessionNotes
 
+pytestmark = pytest.mark.extended
+
 CLEAN_UPS = ["after_rollback", "after_soft_rollback", "after_transaction_end"]
 STEPS = ("add", "commit", "rollback")
 PROGRAMS = [("add", "commit", *steps, "commit") for steps in itertools.product(STEPS, repeat=2)]

@@ -15,6 +15,8 @@ from support.handler_stacks import Stack
 from support.services import dead_letters, place
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 class Billing:
     """A service with one connection for its calls, which runs `statement` in each call."""

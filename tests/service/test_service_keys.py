@@ -10,6 +10,8 @@ from ciphermq.errors import UsageError
 from support.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.usefixtures("full_groups")
 @pytest.mark.parametrize("batch", [1, 8])

@@ -17,6 +17,8 @@ from support.services import bill, invoices, place
 from support.softhsm import PIN, make_softhsm
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def faults(tmp_path, monkeypatch):

@@ -17,6 +17,8 @@ from support.released import environment
 from support.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("inline", [False, True])
 def test_each_subscriber_gets_one_id_in_its_topics_handler(inline, where, broker, tmp_path):

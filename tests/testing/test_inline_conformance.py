@@ -33,6 +33,8 @@ from ciphermq.errors import UsageError
 from ciphermq.testing import InlineBroker, TemporaryBroker
 from support.databases import django_connection
 
+pytestmark = pytest.mark.extended
+
 INSERT = text("INSERT INTO notes VALUES (:what)")
 USER: ContextVar[str] = ContextVar("user", default="nobody")
 

@@ -28,6 +28,8 @@ from ciphermq.errors import (
 from ciphermq.server.server import Server
 from ciphermq.testing import TemporaryBroker
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
@@ -58,7 +60,6 @@ def test_an_identity_can_be_sent_to_once_it_is_named() -> None:
                 broker.identity(name)
 
 
-@pytest.mark.extended
 async def test_faults_need_nothing_of_the_event_loop_that_they_block() -> None:
     async with TemporaryBroker() as broker, broker.connect("bob") as bob:
         url = broker.url

@@ -41,6 +41,8 @@ from support.v1_clients import (
     make_message,
 )
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["alice", "bob", "deployment", "join", "template"]
 
 BINDING = Binding("bob", "shop", "orders")

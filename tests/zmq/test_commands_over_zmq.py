@@ -12,7 +12,7 @@ from ciphermq.cli.main import run
 from support.background import background_broker
 from support.deployment import make_deployment
 
-pytestmark = pytest.mark.usefixtures("broker")
+pytestmark = [pytest.mark.usefixtures("broker"), pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")

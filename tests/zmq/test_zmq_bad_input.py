@@ -14,6 +14,8 @@ from ciphermq.zmq.protocol.packet import HEAD_SIZE, PacketHeader, PacketKind
 from support import tlszmq_example as example
 from support.certificates import Certificates
 
+pytestmark = pytest.mark.extended
+
 
 def test_garbage_instead_of_tls(echo, dealer) -> None:
     end = echo()
@@ -35,7 +37,6 @@ def test_garbage_instead_of_tls(echo, dealer) -> None:
     assert alice.recv(timeout=SOON) == b"alicex"
 
 
-@pytest.mark.extended
 def test_a_handshake_that_never_ends(echo, certificates: Certificates) -> None:
     end = echo(times=Timeouts(handshake=0.3))
     sock = raw(end)

@@ -23,6 +23,8 @@ from ciphermq.zmq.protocol.session import ZMQ_WINDOW
 from support.certificates import Certificates
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 
 def bound(router: TlsRouter) -> str:
     return f"tcp://127.0.0.1:{router.socket.bind_to_random_port('tcp://127.0.0.1')}"
@@ -121,7 +123,6 @@ def test_a_pure_sender_learns_that_its_session_has_ended(router, dealer) -> None
             time.sleep(0.1)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("size", [1, limits.MIB])
 def test_a_pure_sender_retries_a_lost_handshake(
     certificates: Certificates, dealer, size: int
@@ -145,7 +146,6 @@ def test_a_pure_sender_retries_a_lost_handshake(
         assert router.recv(timeout=SOON)[1] == bytes(size)
 
 
-@pytest.mark.extended
 def test_a_req_that_has_nothing_to_ask_begins_no_session(dealer) -> None:
     """It would fail like the one before, and be told to whoever asks next."""
     req = dealer(nobody(), kind=TlsReq, times=Timeouts(handshake=0.2))
@@ -160,7 +160,6 @@ def test_a_req_that_has_nothing_to_ask_begins_no_session(dealer) -> None:
 # --- servers at work ------------------------------------------------------------------------------
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("unread", [0, 1000])
 def test_a_busy_server_accepts_new_sessions(router, dealer, unread: int) -> None:
     address = bound(router)
@@ -181,7 +180,6 @@ def test_a_busy_server_accepts_new_sessions(router, dealer, unread: int) -> None
     assert [message for peer, message in found if peer.client == "bob"] == [b"hello"]
 
 
-@pytest.mark.extended
 def test_a_busy_server_answers_keepalives(router, dealer) -> None:
     alice = dealer(bound(router), times=Timeouts(keepalive=0.6))
     alice.send(b"job")
@@ -282,7 +280,6 @@ def test_a_close_in_order_logs_nothing(router, dealer, caplog) -> None:
     assert "messages=" not in caplog.text
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("of", [TlsRouter, TlsDealer, TlsReq])
 def test_a_close_ends_the_wait_of_another_thread(certificates: Certificates, dealer, of) -> None:
     sock: TlsRouter | TlsDealer

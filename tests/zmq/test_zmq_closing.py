@@ -25,6 +25,8 @@ from ciphermq.zmq.sockets import at_exit
 from support.garbage import collect_garbage
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 MESSAGES = [b"result %d" % number for number in range(5)]
 PEERS = ["healthy", "slow", "restarted", "dead"]
 BRIEF = 0.1
@@ -226,7 +228,6 @@ sent.wait()
 }
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("ending", ENDINGS.values(), ids=list(ENDINGS))
 def test_the_end_of_a_program_waits_and_logs(certificates, service, ending):
     files = [certificates.path("alice", "crt"), certificates.path("alice", "key")]

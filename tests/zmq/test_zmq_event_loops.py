@@ -17,6 +17,8 @@ from ciphermq.zmq import asyncio as looped
 from ciphermq.zmq.protocol import limits
 from support.certificates import Certificates
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("context", [None, "asyncio"])
 async def test_messages_of_all_sizes(certificates, context: str | None) -> None:

@@ -16,6 +16,8 @@ from ciphermq.zmq.protocol import limits
 from ciphermq.zmq.protocol.dealer import ZMQ_IDLE
 from support.certificates import Certificates
 
+pytestmark = pytest.mark.extended
+
 # --- ends, and beginning again -------------------------------------------------------------------
 
 
@@ -104,7 +106,6 @@ def test_an_on_end_that_raises_harms_nobody_else(certificates, dealer, caplog) -
 # --- silence -------------------------------------------------------------------------------------
 
 
-@pytest.mark.extended
 def test_idle_sessions_expire(echo, dealer, clock: Clock) -> None:
     end = echo()
     never_asks = Timeouts(keepalive=10 * ZMQ_IDLE)

@@ -14,6 +14,8 @@ from ciphermq.errors import InboxError, StoreError, UsageError
 from support.databases import DRIVERS, Database, application
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 ENTRY = "INSERT INTO ciphermq_inbox_done VALUES ('', 'alice', 'bob', 0, '')"
 
 

@@ -26,6 +26,8 @@ from support.background import background_broker
 from support.broker import Broker, running_broker
 from support.deployment import Deployment, make_deployment
 
+pytestmark = pytest.mark.extended
+
 _RULE = """
 [[access.rules]]
 clients = ["bob"]
@@ -110,7 +112,6 @@ async def test_refusals_by_rules_and_over_http(deployment: Deployment) -> None:
     assert (refused["address"], refused["path"], refused["count"]) == ("127.0.0.1", "/metrics", 1)
 
 
-@pytest.mark.extended
 async def test_changes_of_access_and_what_the_broker_deletes(deployment: Deployment) -> None:
     plain = deployment.config.read_text()
     often = {"reload_seconds": 0.02}
@@ -189,7 +190,6 @@ async def test_a_trail_that_is_not_wanted(deployment: Deployment) -> None:
     assert not (deployment.load("admin").path / AUDIT_HEADS).exists()
 
 
-@pytest.mark.extended
 def test_a_client_proves_that_the_trail_was_shortened(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -39,6 +39,8 @@ from support.faulty import put_between
 from support.released import RELEASE_B3, environment, source_of
 from support.softhsm import PIN, SoftHsm, make_softhsm
 
+pytestmark = pytest.mark.extended
+
 SECRET = b"This is my secret"
 OTHER_PIN = "777777"
 CAROL = Path("home/identities/carol")
@@ -162,7 +164,6 @@ def test_a_wrong_pin_is_refused_after_the_right_one(hsm, prepare, monkeypatch):
                 use()
 
 
-@pytest.mark.extended
 @each_use
 @pytest.mark.parametrize("make_key", [SoftHsm.make_ec, make_hidden_key], ids=["shown", "hidden"])
 def test_no_other_token_gets_the_pin(hsm, prepare, make_key):
@@ -265,7 +266,6 @@ def test_a_spare_with_a_copy_of_the_key_decrypts(hsm, label):
     assert not has_counted_a_wrong_pin(hsm)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("make_key", [SoftHsm.make_ec, make_hidden_key], ids=["shown", "hidden"])
 def test_files_without_fingerprint_and_serial_number_open(hsm, make_key):
     make_key(hsm, "10")
@@ -347,7 +347,6 @@ def test_mistakes_are_named(hsm, monkeypatch, capsys):
     assert "initialise it" in capsys.readouterr().err
 
 
-@pytest.mark.extended
 def test_an_earlier_release_reads_what_is_encrypted_now_and_the_reverse(hsm, tmp_path_factory):
     hsm.make_rsa("10")
     program = (
@@ -424,7 +423,6 @@ def test_no_key_several_keys_and_a_hidden_key(hsm, monkeypatch):
 # --- other programs' objects ---------------------------------------------------------------------
 
 
-@pytest.mark.extended
 def test_other_programs_objects_break_nothing(hsm, capsys):
     hsm.make_ec("10")
     labels = [os.fsdecode("Schlüssel".encode("latin-1")), "", "two\nlines\x1b[2J", "x" * 200]

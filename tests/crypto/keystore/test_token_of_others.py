@@ -28,6 +28,8 @@ from crypto.keystore.test_token import assert_runs, opens
 from support.faulty import Faults, put_between
 from support.softhsm import PIN, SoftHsm, make_softhsm
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def hsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SoftHsm:
@@ -60,7 +62,6 @@ def use_all(token: Token) -> None:
         assert token.decrypt(b"\x21", sealed, oaep=False) == b"secret"
 
 
-@pytest.mark.extended
 def test_a_key_gets_the_pin_for_each_use(hsm: SoftHsm) -> None:
     make_demanding(hsm)
     use_all(hsm.token())
@@ -115,7 +116,6 @@ _SHARED = """
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("first", ["ours.private_keys()", "theirs().close()"])
 def test_the_program_uses_the_same_module(hsm: SoftHsm, first: str) -> None:
     hsm.make_ec("0a")
@@ -256,7 +256,6 @@ def test_a_token_that_knows_a_right_is_missing_is_reported_in_words(
 # --- devices without OAEP ------------------------------------------------------------------------
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("refusal", [exceptions.MechanismInvalid, exceptions.FunctionNotSupported])
 def test_oaep_is_done_here_where_the_token_lacks_it(
     hsm: SoftHsm, faults: Faults, refusal: Callable[[], Exception]

@@ -6,6 +6,7 @@ an unauthenticated peer to stop a broker. `HYPOTHESIS_PROFILE=thorough` looks mu
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -15,6 +16,8 @@ from ciphermq.protocol.cmq2.frames import Frame, FrameType, Hello
 from ciphermq.protocol.cmq2.machine import Cmq2Machine
 from ciphermq.protocol.cmq2.rules import Role
 from support.frames import any_frame
+
+pytestmark = pytest.mark.extended
 
 ALLOWED = {RemoteProtocolError, FrameTooLarge, UnknownFrame, MalformedFrame}
 

@@ -21,6 +21,8 @@ from support.postgres import (
     shared_postgres,
 )
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["database", "server", "short_intervals"]
 
 

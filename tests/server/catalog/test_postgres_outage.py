@@ -33,6 +33,8 @@ from support.postgres import (
 )
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["database", "open_catalog", "private_server", "short_intervals"]
 
 
@@ -43,7 +45,6 @@ def logged(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
     return [each.getMessage() for each in caplog.records if each.levelno == level]
 
 
-@pytest.mark.extended
 async def test_every_row_is_written_once_through_kills_of_the_database(
     server: Postgres, database: str, open_catalog: Opener
 ) -> None:

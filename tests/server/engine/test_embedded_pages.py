@@ -26,6 +26,8 @@ from support.engine_kit import WAIT, batch, fetch, publish
 from support.parts import TESTS
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 Start = Callable[..., Awaitable[EmbeddedEngine]]
 RESIDENT, PAGE = 20, 10
 IN_MEMORY = RESIDENT + 4 * PAGE
@@ -202,7 +204,6 @@ async def test_records_that_a_full_disk_refused_disturb_no_checkpoint(tmp_path: 
     await engine.stop()
 
 
-@pytest.mark.extended
 async def test_a_killed_broker_goes_on_from_its_last_checkpoint(
     start: Start, tmp_path: Path
 ) -> None:
@@ -278,7 +279,6 @@ def replace_first_segment(journal: Path) -> None:
     (journal / "copy").rename(first)
 
 
-@pytest.mark.extended
 async def test_whatever_is_wrong_with_the_cache_the_journal_has_it_all(
     start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -454,7 +454,6 @@ async def test_purge_and_delete_free_what_is_in_pages(start: Start) -> None:
         assert engine.stats()["journal_live"] == 0
 
 
-@pytest.mark.extended
 async def test_what_expires_in_pages_becomes_dead_letters_and_comes_back(start: Start) -> None:
     engine = await start(checkpoint=100)
     await engine.declare_queue(QueueSpec("brief", ttl_ms=1000))

@@ -29,6 +29,8 @@ from support.broker import running_broker
 from support.deployment import Deployment, make_deployment
 from support.server_rig import Client, Rig, batch
 
+pytestmark = pytest.mark.extended
+
 RULES = """
 [access.groups]
 workers = ["bob", "worker-*"]
@@ -149,7 +151,6 @@ async def until(rig: Rig, counter: str, count: int) -> None:
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.extended
 async def test_rules_are_taken_over_and_a_bad_file_is_refused_whole(
     live: Rig, own: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -196,7 +197,6 @@ async def test_what_else_is_new_in_the_file_counts_later(
     assert re.search("sections=.*limits", caplog.text)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("half", ["", "[server]\n", "[access]\n"])
 async def test_only_a_requested_reload_drops_the_whole_section(live, own, caplog, half):
     alice, bob = await live.client("alice"), await live.client("bob")
@@ -216,7 +216,6 @@ async def test_only_a_requested_reload_drops_the_whole_section(live, own, caplog
     assert re.search("allow more.*publish to every queue", caplog.text)
 
 
-@pytest.mark.extended
 async def test_a_suggested_rule_takes_no_right_away(live, own):
     alice, bob = await live.client("alice"), await live.client("bob")
     await alice.ask(Declare, queue={"name": "hers"})

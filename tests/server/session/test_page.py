@@ -21,6 +21,8 @@ from ciphermq.server.page import queue_history
 from ciphermq.server.settings.values import Address
 from support.server_rig import Rig, batch, http_client, now_ms
 
+pytestmark = pytest.mark.extended
+
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 
 

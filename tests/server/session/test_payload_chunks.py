@@ -15,6 +15,8 @@ from ciphermq.server.settings import AccessSection
 from ciphermq.server.settings.values import Address
 from support.server_rig import Client, Rig, batch, http_client, now_ms
 
+pytestmark = pytest.mark.extended
+
 PAYLOAD = naming.new_id()
 CHUNKS = naming.queue_of("alice", PAYLOAD)
 

@@ -28,6 +28,8 @@ from ciphermq.protocol.cmq2.frames import (
 from ciphermq.protocol.topology import DeadInfo
 from support.server_rig import Client, Rig, batch
 
+pytestmark = pytest.mark.extended
+
 
 async def test_from_a_publish_to_its_ack(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.registered("bob")
@@ -247,7 +249,6 @@ async def test_nobody_acks_what_another_holds(rig: Rig) -> None:
     assert waiting(rig, "bob") == (0, 1)
 
 
-@pytest.mark.extended
 async def test_a_nack_requeues_or_dead_letters(rig: Rig) -> None:
     _, bob = await published(rig, 1, count=2)
     await bob.ask(Consume, queue="bob", credit=100)

@@ -28,6 +28,8 @@ from support.odd_certificates import DAY_MS
 from support.server_rig import Client, Rig, batch, now_ms
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 SOON = {"reload_seconds": 0.02}
 Start = Callable[..., Any]
 over_each_transport = pytest.mark.parametrize(

@@ -26,6 +26,8 @@ from support.adversary_kit import (
 )
 from support.broker import Broker
 
+pytestmark = pytest.mark.extended
+
 GROUP = "bob/jobs"
 
 

@@ -34,6 +34,8 @@ from support.broker import Broker
 from support.groups import altered
 from support.retries import without_retries
 
+pytestmark = pytest.mark.extended
+
 GROUP = "bob/jobs"
 DAY_MS = 86_400_000
 

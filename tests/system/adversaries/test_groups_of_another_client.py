@@ -22,6 +22,8 @@ from support.adversary_kit import (
 from support.broker import Broker, running_broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 GROUP = "bob/jobs"
 
 

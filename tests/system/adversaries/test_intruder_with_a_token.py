@@ -31,6 +31,8 @@ from support.broker import Broker
 from support.deployment import Deployment
 from support.softhsm import PIN, SoftHsm
 
+pytestmark = pytest.mark.extended
+
 
 async def test_cant_take_the_tokens_keys_along(
     deployment: Deployment, broker: Broker, join: Join, alice: Client, hsm: SoftHsm, tmp_path: Path

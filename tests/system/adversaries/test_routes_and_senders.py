@@ -12,6 +12,8 @@ from ciphermq.client import Client, Inbox
 from ciphermq.server.consuming import ConsumerHandler
 from support.broker import Broker
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def charge_among_refunds(alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,6 +16,8 @@ from support.adversary_kit import FROM_ALICE, SECRET, contents, keys_in, opens, 
 from support.broker import Broker
 from support.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def stolen(

@@ -15,6 +15,8 @@ from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 from support.recorder import Recorder
 
+pytestmark = pytest.mark.extended
+
 MARKER = b"Birnam Wood to high Dunsinane Hill"
 HEADER = "banquo-was-here"
 COUNT = 2000

@@ -43,6 +43,8 @@ from support.postgres import (
 )
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["database", "open_catalog", "private_server", "short_intervals"]
 
 
@@ -335,7 +337,6 @@ async def test_the_spool_survives_a_broker_without_the_extension(
         assert await v1_catalog(catalog).trace_message("m") is not None
 
 
-@pytest.mark.extended
 async def test_every_message_is_written_through_kills_of_the_database(
     server: Postgres, database: str, open_catalog: Opener
 ) -> None:

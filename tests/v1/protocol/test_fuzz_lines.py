@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -17,6 +18,8 @@ from ciphermq.v1.protocol.codec import MAX_LINE, RULES, encode_command, encode_r
 from ciphermq.v1.protocol.machine import V1ClientMachine, V1Machine, V1ServerMachine
 from ciphermq.v1.protocol.messages import InvalidCommand
 from support.lines import commands, replies
+
+pytestmark = pytest.mark.extended
 
 cuts = st.lists(st.integers(1, 64), max_size=30)
 verbs = st.sampled_from([*RULES, b"ACK", b"Message:", b"Error:", b""])
