@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import os
 import secrets
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -75,17 +76,24 @@ class Database:
 
 _spare: list[Database] = []
 
+_EMPTY = """
+    SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+        WHERE datname = current_database() AND pid <> pg_backend_pid();
+    DO $$ DECLARE schema name; BEGIN
+        FOR schema IN SELECT nspname FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)'
+        LOOP EXECUTE format('DROP SCHEMA %I CASCADE', schema); END LOOP;
+    END $$;
+    CREATE SCHEMA public; GRANT USAGE ON SCHEMA public TO PUBLIC
+"""
+"""Ends a test's sessions and drops all its schemas, because a later test gets the same database."""
+
 
 @contextmanager
 def empty_database() -> Iterator[Database]:
     """An empty database on the shared server. Emptying one is cheaper than making one."""
     taken = _spare.pop() if _spare else Database.create(shared_postgres())
     yield taken
-    taken.execute(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
-        " WHERE datname = current_database() AND pid <> pg_backend_pid();"
-        "DROP SCHEMA public CASCADE; CREATE SCHEMA public; GRANT USAGE ON SCHEMA public TO PUBLIC"
-    )
+    taken.execute(_EMPTY)
     _spare.append(taken)
 
 
@@ -228,8 +236,16 @@ def django_settings(url: str) -> dict[str, Any]:
     }
 
 
+_test_of_alias: dict[str, str] = {}
+"""For each alias that `django_connection` has added, the test that asked for it."""
+
+
 def django_connection(url: str, **options: object) -> Any:
-    """This thread's connection of a new alias."""
+    """Return this thread's connection of a new alias, and remove the aliases of earlier tests.
+
+    Django's settings belong to the whole process, and Django opens a transaction for each request
+    on every alias that has ATOMIC_REQUESTS, even if the database of that alias is long deleted.
+    """
     import django
     from django.conf import settings
     from django.db import connections
@@ -237,7 +253,13 @@ def django_connection(url: str, **options: object) -> Any:
     if not settings.configured:
         settings.configure(LOGGING_CONFIG=None)
         django.setup()
+    test, _, _phase = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")
+    for alias, owner in _test_of_alias.copy().items():  # other threads may be connecting too
+        if owner != test:
+            _test_of_alias.pop(alias, None)
+            connections.settings.pop(alias, None)
     alias = secrets.token_hex(8)
+    _test_of_alias[alias] = test
     complete = connections.configure_settings({"default": django_settings(url) | options})
     connections.settings[alias] = complete["default"]
     return connections[alias]
