@@ -319,14 +319,19 @@ def test_a_receipt_searches_only_the_key_of_its_own_subscriber(explaining, monke
     with TemporaryBroker() as broker, (database.server.directory / "server.log").open() as log:
         broker.run(service, database=database.url)
         database.execute(WEEK.format(first=1, last=200, began=now_ms()))
+        # Once it is analysed, PostgreSQL is right to scan so small a table.
+        database.execute("ALTER TABLE ciphermq_outbox_waiting SET (autovacuum_enabled = off)")
         sent = place(service, *range(bookings), to=SUBSCRIBERS, topic="orders", key="a")
         until(lambda: not database.rows("SELECT FROM ciphermq_outbox_order WHERE state = 0"))
         log.read()
         may_handle.set()
         until(lambda: "billing" not in service.state(sent[-1]).owing)
-        plans = [plan["Plan"] for plan in plans_in(log.read())]
-    read = sum(rows_read(plan, "ciphermq_outbox_order") for plan in plans)
+        plans = list(plans_in(log.read()))
+    read = sum(rows_read(plan["Plan"], "ciphermq_outbox_order") for plan in plans)
     assert bookings <= read < bookings * len(SUBSCRIBERS) / 4
+    by_id = [plan["Plan"] for plan in plans if "WHERE id = ANY" in plan["Query Text"]]
+    read = sum(rows_read(plan, "ciphermq_outbox_waiting") for plan in by_id)
+    assert bookings <= read < bookings * len(SUBSCRIBERS) / 2
 
 
 def test_a_read_outside_a_transaction_is_not_compiled(database):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -428,24 +428,31 @@ _INSERT_RECEIPT: Final = (
 
 
 def settle(
-    receipt: VerifiedReceipt, routes: Mapping[int, Route], now_ms: int, *, keep: bool = False
+    receipt: VerifiedReceipt,
+    routes: Mapping[int, Route],
+    now_ms: int,
+    *,
+    keep: bool = False,
+    own_routes: Collection[int] = (),
 ) -> Operation[int]:
     """Settle the messages that a receipt names, and return their number.
 
     A message is settled only if the receipt's receiver owes a receipt for it. That includes
     messages that have failed or were rejected in the meantime. With `keep`, their payloads are
-    kept.
+    kept. `own_routes` are the routes that lead to the receipt's receiver. If they are given, other
+    subscribers' waiting and failed rows are not read.
     """
     said = receipt.said
     where = said.queue, said.receiver
     named = _named(receipt)
     among = "id = ANY ($1::bytea[])"
+    own = f"{among} AND route IN ({numbers(own_routes)})" if own_routes else among
     rows = yield Sql(
         "SELECT 'owed', seq, route, id, count, unsettled, NULL::bytea FROM ciphermq_outbox_waiting"
-        f" WHERE {among} UNION ALL SELECT"
+        f" WHERE {own} UNION ALL SELECT"
         f" CASE WHEN {key_holds.IS_HOLD} THEN 'hold' WHEN code = 'cancelled' THEN 'cancelled'"
         " ELSE 'failed' END, seq, route, id, count, bits,"
-        f" NULL::bytea FROM ciphermq_outbox_failed WHERE {among}"
+        f" NULL::bytea FROM ciphermq_outbox_failed WHERE {own}"
         " UNION ALL SELECT 'rejected', 0, 0, id, 0, bits, receipt FROM ciphermq_outbox_outcome"
         f" WHERE {among} AND done = 0"
         " UNION ALL SELECT source, position, 0, NULL, 0, NULL, NULL FROM ciphermq_outbox_source"

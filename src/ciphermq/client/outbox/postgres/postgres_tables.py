@@ -237,6 +237,37 @@ EXECUTE 'CREATE INDEX ciphermq_outbox_rejected_by_time ON ' || beside
     || '.ciphermq_outbox_rejected (at_ms)';
 END IF; END $rejected$"""
 
+_INDEX_BY_COPY: Final = (
+    "CREATE INDEX ciphermq_outbox_waiting_by_copy ON ciphermq_outbox_waiting (id, route)",
+    "CREATE INDEX ciphermq_outbox_failed_by_copy ON ciphermq_outbox_failed (id, route)",
+    "DROP INDEX IF EXISTS ciphermq_outbox_waiting_by_id, ciphermq_outbox_failed_by_id",
+)
+"""Each subscriber has a row with the message's id, so a search by id alone reads all their rows.
+These indexes replace the ones by id, so that a send writes no more indexes than before. No
+statement depends on which of them exist.
+"""
+
+_QUICKLY_INDEXED_BYTES: Final = 4 << 20
+"""The largest size of both tables at which sends may wait for their new indexes. That is about
+25,000 rows at most.
+"""
+
+_INDEX_BY_COPY_IF_QUICK: Final = f"""DO $by_copy$ BEGIN
+IF NOT EXISTS ({failed_payloads.find_table("ciphermq_outbox_waiting_by_copy")})
+    AND NOT EXISTS ({failed_payloads.find_table("ciphermq_outbox_failed_by_copy")})
+    AND (SELECT bool_and(pg_has_role(relowner, 'USAGE'))
+        AND sum(pg_relation_size(oid)) <= {_QUICKLY_INDEXED_BYTES} FROM pg_catalog.pg_class
+        WHERE oid IN ('ciphermq_outbox_waiting'::regclass, 'ciphermq_outbox_failed'::regclass)) THEN
+LOCK TABLE ciphermq_outbox_waiting, ciphermq_outbox_failed NOWAIT;
+PERFORM set_config('idle_in_transaction_session_timeout', '10s', true);
+{"; ".join(_INDEX_BY_COPY)};
+END IF;
+EXCEPTION WHEN lock_not_available OR insufficient_privilege OR read_only_sql_transaction THEN NULL;
+END $by_copy$"""
+"""Sends would queue behind a request for the lock, so the block doesn't wait for it, and a later
+start tries again. The timeout frees the lock if this process freezes before its commit.
+"""
+
 
 class _OutboxTableSet(TableSet):
     """The Outbox's tables, including those of `failed_payloads`, `kept_payloads`, `key_order` and
@@ -250,6 +281,16 @@ class _OutboxTableSet(TableSet):
         yield _KEPT
         yield _ORDER
         yield _REJECTED
+        if not since:
+            yield from _INDEX_BY_COPY
+
+    def create(self) -> Operation[None]:
+        """Also replace the indexes of existing tables, if that is quick.
+
+        `sql` leaves that out, because a migration would hold the lock until its own end.
+        """
+        yield from super().create()
+        yield Sql(_INDEX_BY_COPY_IF_QUICK)
 
 
 TABLES: Final = _OutboxTableSet("outbox", (_FIRST,), failure=StoreError)

@@ -212,8 +212,13 @@ class ReceiptTracker:
 
         def settle() -> Operation[None]:
             for receipt, _ in arrived:
+                where = receipt.said.queue, receipt.said.receiver
                 count = yield from outcomes.settle(
-                    receipt, self._tables.routes, now_ms(), keep=self._policy.keep_payloads
+                    receipt,
+                    self._tables.routes,
+                    now_ms(),
+                    keep=self._policy.keep_payloads,
+                    own_routes=self._tables.reader.destinations.get(where, ()),
                 )
                 counts.append(count)
             yield from self._release_keys([receipt for receipt, _ in arrived])

@@ -1,0 +1,83 @@
+"""An existing Outbox gets its indexes by id and route only if no send has to wait long."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.outbox.postgres.postgres_tables import TABLES
+from support.databases import url_of
+from support.postgres import PASSWORD
+
+pytestmark = pytest.mark.extended
+
+PAGE = Path(__file__).resolve().parents[3] / "docs/reference/postgresql.md"
+OLD = ["ciphermq_outbox_failed_by_id", "ciphermq_outbox_waiting_by_id"]
+NEW = ["ciphermq_outbox_failed_by_copy", "ciphermq_outbox_waiting_by_copy"]
+ADD = """
+    INSERT INTO ciphermq_outbox_waiting (route, id, expires_ms, due_ms, count, unsettled, data_key,
+        body, receipts) SELECT 1, int8send(n), 0, 0, 1, '', '', repeat('x', 1000)::bytea, 1
+    FROM generate_series(1, {}) n
+"""
+
+
+def start(url):
+    with closing(OwnConnection(url, TABLES)) as connection:
+        connection.create_tables()
+
+
+def indexes(database):
+    names = "SELECT relname::text FROM pg_class WHERE relname = ANY (%s) ORDER BY 1"
+    return [name for (name,) in database.rows(names, OLD + NEW)]
+
+
+@pytest.fixture
+def existing(database):
+    """A database whose Outbox has the indexes of 2.0.0b5."""
+    start(database.url)
+    assert indexes(database) == NEW
+    for old, new in zip(OLD, NEW, strict=True):
+        database.execute(f"DROP INDEX {new}")
+        database.execute(f"CREATE INDEX {old} ON {old.removesuffix('_by_id')} (id)")
+    return database
+
+
+def test_a_start_waits_for_no_sender_and_a_later_one_replaces_the_indexes(existing):
+    with psycopg.connect(existing.url) as application:
+        application.execute(ADD.format(1))
+        start(existing.url)
+        assert indexes(existing) == OLD
+    for _ in range(2):
+        start(existing.url)
+        assert indexes(existing) == NEW
+
+
+def test_a_migration_takes_no_lock_for_the_indexes(existing):
+    existing.execute(TABLES.sql(since=1))
+    assert indexes(existing) == OLD
+
+
+def test_a_role_that_may_create_nothing_starts_with_the_old_indexes(existing):
+    role = f"{existing.name}_user"
+    existing.execute(
+        f"CREATE ROLE {role} LOGIN PASSWORD '{PASSWORD}';"
+        f" GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}"
+    )
+    start(url_of(existing.name, existing.server.port, user=role))
+    assert indexes(existing) == OLD
+
+
+def test_a_large_table_is_left_to_the_manuals_statements(existing):
+    existing.execute(ADD.format(5000))
+    start(existing.url)
+    assert indexes(existing) == OLD
+    with psycopg.connect(existing.url, autocommit=True) as owner:
+        for statement in re.findall(r"\w+ INDEX CONCURRENTLY .*;", PAGE.read_text()):
+            owner.execute(statement)
+    start(existing.url)
+    assert indexes(existing) == NEW
