@@ -87,6 +87,10 @@ def test_what_waited_when_a_session_ended_goes_in_the_next(router, dealer, more:
     alice = dealer(bound(router))
     alice.send(b"hello")
     peer, _ = router.recv(timeout=SOON)
+    # A router with no unread message may acknowledge the start of a large one. The window would
+    # then reopen, and the waiting messages would go into the old session. So leave one unread.
+    alice.send(b"unread")
+    until(lambda: bool(router._machine.inbox), "the router reads nothing")
     while alice._machine.waiting.size < limits.MIB:  # until the window is closed
         alice.send(bytes(limits.MIB // 2))
     waited = len(alice._machine.waiting.messages)
@@ -97,6 +101,7 @@ def test_what_waited_when_a_session_ended_goes_in_the_next(router, dealer, more:
         return alice._machine.error is not None
 
     until(heard, "nothing is heard of the end")
+    assert len(alice._machine.waiting.messages) == waited
     time.sleep(0.2)  # her thread has seen it too, and that nothing can be sent
     with pytest.raises(ConnectionLost, match="ended"):
         alice.send(b"not sent")

@@ -272,6 +272,22 @@ def test_a_failed_session_is_not_replaced_before_its_error_is_raised(
     assert net.dealer.sessions == 2
 
 
+def test_the_start_of_a_large_message_causes_no_acknowledgement(certificates: Certificates) -> None:
+    net = Network(certificates)
+    net.dealer.send([b"first"])
+    while not net.router.inbox:
+        assert net.turn()
+    assert net.received() == [[b"first"]]
+    # The router has not sent its greeting yet, so the next packets find an ACK scheduled.
+    session = net.dealer._current.session
+    before = session.sent
+    net.dealer.send([bytes(limits.MIB)])
+    for frames in net.dealer.outgoing(net.now):
+        net.router.receive([b"id", *map(bytes, frames)], net.now)
+    net.settle()
+    assert session.acknowledged == before
+
+
 def test_an_unknown_session_is_reset_at_once(certificates: Certificates) -> None:
     net = Network(certificates)
     net.dealer.send([b"one"])

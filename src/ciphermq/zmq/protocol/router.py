@@ -322,8 +322,8 @@ class RouterMachine:
         self._untaken[entry] = None
         if session.due:
             self._dirty[entry] = None
-            if not self.inbox:  # the client may be closing, and waiting for this acknowledgement
-                self.take()
+        if packet.head.kind is PacketKind.PING and not self.inbox:
+            self.take()  # the client may be closing, and waiting for this acknowledgement
         if session.pump.ended and session.kind is not PacketKind.BARE:
             self._leave(entry, None)
         elif session.strict and not found and session.owes:
@@ -438,7 +438,7 @@ class RouterMachine:
         if head.kind in (PacketKind.DATA, PacketKind.REQUEST) and head.number == 0:
             return self._begin(key, head, now)
         if head.kind not in (PacketKind.ACK, PacketKind.RESET):
-            reason = "it has restarted, or had ended the session earlier"
+            reason = "it has restarted or had ended the session, so the session is unknown to it"
             self._now.append(reset_message(envelope, head, reason))
         return None
 
