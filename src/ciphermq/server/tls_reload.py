@@ -19,6 +19,7 @@ revoked client is refused just after its handshake.
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -47,6 +48,9 @@ _Stamps = tuple[Stamp | None, ...]
 
 _SETTLE: Final = 0.2
 """Seconds to wait for the remaining files when a person or program replaces several of them."""
+
+_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d UTC")
+"""A date in an error message, as `dates.to_text` writes it."""
 
 _log = get_logger("server")
 
@@ -215,7 +219,7 @@ class TlsReloader(Reloader):
             new, of_files = await asyncio.to_thread(self._load, stamps)
         except Exception as error:  # noqa: BLE001  (whatever it is, the old files work)
             reason = str(error) or repr(error)
-            if not (same and reason == self._refused):
+            if not (same and self._was_refused_for(reason)):
                 # Certificate and key are two files, so allow a moment for both to be written.
                 await asyncio.sleep(_SETTLE)
                 if await self._changed_meanwhile(stamps):
@@ -236,6 +240,14 @@ class TlsReloader(Reloader):
         """
         in_use = self.current.verifier.revocation_lists
         return crl_merge.merge(in_use, self._of_files.revocation_lists, self._now_ms()) != in_use
+
+    def _was_refused_for(self, reason: str) -> bool:
+        """Return whether the last refusal had the same cause as `reason`.
+
+        Some reasons quote the clock, so their text changes every minute although the files have
+        not changed. So the comparison ignores dates.
+        """
+        return self._refused is not None and _DATE.sub("", reason) == _DATE.sub("", self._refused)
 
     def _refuse(self, reason: str) -> None:
         self._refused = reason

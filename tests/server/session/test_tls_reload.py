@@ -340,6 +340,18 @@ async def test_bad_files_leave_the_former_in_use(
     assert await served(rig) == first
 
 
+@pytest.mark.parametrize("spoil", [not_yet, expired_certificate])
+async def test_a_refusal_that_quotes_the_clock_is_not_repeated_every_minute(
+    start: Start, deployment: Deployment, spoil: Callable[[Deployment], object]
+) -> None:
+    rig = await start(tls=SOON)
+    spoil(deployment)
+    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
+    rig.broker.server._tls._now_ms = lambda: now_ms() + 120_000
+    await more_checks(rig)
+    assert reloads(rig, failed=True) == 1
+
+
 async def test_an_older_crl_is_refused(start: Start, deployment: Deployment) -> None:
     rig = await start(tls=SOON)
     before = (deployment.server_dir / "crl.pem").read_bytes()
