@@ -18,6 +18,7 @@ from ciphermq.client.identity import enrol, files, renewed_mounts
 from ciphermq.client.identity.directory import import_crl
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.maintenance import Trigger
+from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.inbox_base import too_old
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import crl_file, renewing
@@ -245,7 +246,7 @@ async def test_a_broker_counts_the_revocations_of_a_clients_postdated_crl(tmp_pa
 
 @pytest.mark.parametrize("days", [-1, 1])
 def test_an_inbox_that_has_forgotten_the_future_says_how_to_recover(days: int) -> None:
-    origin = SimpleNamespace(sender="alice", batch_id=bytes(16))
+    origin = DeliveryInfo(queue="bob", sender="alice", batch_id=bytes(16), count=1)
     assert ("new Inbox" in str(too_old(origin, ago(days), "inbox.db"))) == (days < 0)
 
 

@@ -37,6 +37,9 @@ INTENDED: dict[str, list[str]] = {
     "`close(60)` waits for acknowledgements, and this router receives only afterwards": [
         "test_a_child_waits_for_the_queue_of_a_closed_socket[*]",
     ],
+    "the advice names the queue to redrive, and this test's stand-in for a delivery has none": [
+        "test_an_inbox_that_has_forgotten_the_future_says_how_to_recover[-1]",
+    ],
     "Alembic's autogenerate no longer drops CipherMQ's tables without `include_name`": [
         "test_flasks_session_is_the_handlers_in_any_context[*]",
         "test_service_sessions.py::test_the_guide",
