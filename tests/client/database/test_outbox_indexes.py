@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import psycopg
@@ -34,6 +34,20 @@ def start(url):
 def indexes(database):
     names = "SELECT relname::text FROM pg_class WHERE relname = ANY (%s) ORDER BY 1"
     return [name for (name,) in database.rows(names, OLD + NEW)]
+
+
+@contextmanager
+def forbidding(database, event):
+    """Refuse one kind of DDL with an event trigger, as some administrators do."""
+    database.execute(
+        "CREATE FUNCTION forbid() RETURNS event_trigger LANGUAGE plpgsql"
+        " AS 'BEGIN RAISE EXCEPTION ''the schema is frozen''; END';"
+        f" CREATE EVENT TRIGGER frozen ON {event} EXECUTE FUNCTION forbid()"
+    )
+    try:
+        yield
+    finally:
+        database.execute("DROP EVENT TRIGGER frozen")
 
 
 @pytest.fixture
@@ -81,3 +95,16 @@ def test_a_large_table_is_left_to_the_manuals_statements(existing):
             owner.execute(statement)
     start(existing.url)
     assert indexes(existing) == NEW
+
+
+@pytest.mark.parametrize("event", ["ddl_command_start", "sql_drop"])
+def test_a_database_that_forbids_the_change_starts_with_the_old_indexes(existing, event):
+    with forbidding(existing, event):
+        start(existing.url)
+    assert indexes(existing) == OLD
+
+
+def test_new_tables_are_created_without_dropping_anything(database):
+    with forbidding(database, "sql_drop"):
+        start(database.url)
+    assert indexes(database) == NEW

@@ -87,7 +87,7 @@ _FIRST: Final = """
         WHERE again_ms > 0;
     CREATE INDEX ciphermq_outbox_waiting_expiring ON ciphermq_outbox_waiting (route, expires_ms)
         WHERE expires_ms > 0;
-    CREATE INDEX ciphermq_outbox_waiting_by_id ON ciphermq_outbox_waiting (id);
+    CREATE INDEX ciphermq_outbox_waiting_by_copy ON ciphermq_outbox_waiting (id, route);
     CREATE TABLE ciphermq_outbox_sealed (
         seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
         route bigint NOT NULL,
@@ -110,7 +110,7 @@ _FIRST: Final = """
         id bytea,
         bits bytea NOT NULL DEFAULT ''
     );
-    CREATE INDEX ciphermq_outbox_failed_by_id ON ciphermq_outbox_failed (id);
+    CREATE INDEX ciphermq_outbox_failed_by_copy ON ciphermq_outbox_failed (id, route);
     CREATE TABLE ciphermq_outbox_stream (
         route bigint PRIMARY KEY,
         stream bytea NOT NULL,
@@ -237,16 +237,6 @@ EXECUTE 'CREATE INDEX ciphermq_outbox_rejected_by_time ON ' || beside
     || '.ciphermq_outbox_rejected (at_ms)';
 END IF; END $rejected$"""
 
-_INDEX_BY_COPY: Final = (
-    "CREATE INDEX ciphermq_outbox_waiting_by_copy ON ciphermq_outbox_waiting (id, route)",
-    "CREATE INDEX ciphermq_outbox_failed_by_copy ON ciphermq_outbox_failed (id, route)",
-    "DROP INDEX IF EXISTS ciphermq_outbox_waiting_by_id, ciphermq_outbox_failed_by_id",
-)
-"""Each subscriber has a row with the message's id, so a search by id alone reads all their rows.
-These indexes replace the ones by id, so that a send writes no more indexes than before. No
-statement depends on which of them exist.
-"""
-
 _QUICKLY_INDEXED_BYTES: Final = 4 << 20
 """The largest size of both tables at which sends may wait for their new indexes. That is about
 25,000 rows at most.
@@ -260,12 +250,19 @@ IF NOT EXISTS ({failed_payloads.find_table("ciphermq_outbox_waiting_by_copy")})
         WHERE oid IN ('ciphermq_outbox_waiting'::regclass, 'ciphermq_outbox_failed'::regclass)) THEN
 LOCK TABLE ciphermq_outbox_waiting, ciphermq_outbox_failed NOWAIT;
 PERFORM set_config('idle_in_transaction_session_timeout', '10s', true);
-{"; ".join(_INDEX_BY_COPY)};
+CREATE INDEX ciphermq_outbox_waiting_by_copy ON ciphermq_outbox_waiting (id, route);
+CREATE INDEX ciphermq_outbox_failed_by_copy ON ciphermq_outbox_failed (id, route);
+DROP INDEX IF EXISTS ciphermq_outbox_waiting_by_id, ciphermq_outbox_failed_by_id;
 END IF;
-EXCEPTION WHEN lock_not_available OR insufficient_privilege OR read_only_sql_transaction THEN NULL;
+EXCEPTION WHEN OTHERS THEN NULL;
 END $by_copy$"""
-"""Sends would queue behind a request for the lock, so the block doesn't wait for it, and a later
-start tries again. The timeout frees the lock if this process freezes before its commit.
+"""Replaces the indexes by id that 2.0.0b5 and earlier releases have created. Each subscriber has a
+row with the message's id, so a search by id alone reads all their rows.
+
+Sends would queue behind a request for the lock, so the block doesn't wait for it. The timeout frees
+the lock if this process freezes before its commit. Every statement also works with the old indexes.
+So no error here may fail a start, not even that of an event trigger which forbids DDL. A later
+start tries again.
 """
 
 
@@ -281,8 +278,6 @@ class _OutboxTableSet(TableSet):
         yield _KEPT
         yield _ORDER
         yield _REJECTED
-        if not since:
-            yield from _INDEX_BY_COPY
 
     def create(self) -> Operation[None]:
         """Also replace the indexes of existing tables, if that is quick.
