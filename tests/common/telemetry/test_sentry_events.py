@@ -38,9 +38,9 @@ def test_urllib3s_error_keeps_its_host_and_loses_its_url():
     assert "bank.example" in edited(error)
 
 
-@pytest.mark.parametrize("text", [f"Timeout to host {ADDRESS}", f"Timeout to host '{ADDRESS}'"])
-def test_a_url_is_removed_whatever_words_come_before_it(text):
-    assert edited(httpx.ConnectTimeout(text)) == "Timeout to host"
+@pytest.mark.parametrize("url", [ADDRESS, f"'{ADDRESS}'", ADDRESS.upper(), f"s3://cards/{CARD}"])
+def test_a_url_is_removed_whatever_words_come_before_it(url):
+    assert edited(httpx.ConnectTimeout(f"Timeout to host {url}")) == "Timeout to host"
 
 
 @pytest.mark.parametrize(
