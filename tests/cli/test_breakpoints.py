@@ -125,6 +125,9 @@ def test_a_restart_under_dev_waits_for_the_debugger(tmp_path: Path) -> None:
         dev.expect(READY, WAIT)
         send(tmp_path, "billing", 2)
         dev.expect("(Pdb) ", WAIT)
+        # Ending `dev` at the prompt would kill the service, and the broker would warn of that.
+        dev.type("continue")
+        dev.expect("billing has handled 2", WAIT)
     assert " warning " not in dev.output
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 import shlex
 import sys
 from contextlib import closing
@@ -216,7 +217,9 @@ async def test_a_staged_key_waits_for_any_resend_to_its_receiver(stored, deliver
     assert released(stored) == []
     assert "held" in stored.outbox.state(sent[1]).detail
     assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
-    assert f"{sent[1]} (staged) for bob: `ciphermq outbox resend`" in capsys.readouterr().out
+    status, warnings = capsys.readouterr()
+    assert f"{sent[1]} (staged) for bob" in status
+    assert re.search(r"run: ciphermq outbox resend .* --to bob --since", warnings)
     store_of(stored.outbox).write(outcomes.prune(now_ms() + 1))
     assert stored.outbox.resend(to="bob", since=EVER).messages == 0
     assert await deliver() == sent[1:]

@@ -19,6 +19,9 @@ from types import ModuleType
 import pytest
 
 INTENDED: dict[str, list[str]] = {
+    "`outbox status` prints the whole `outbox resend` command, in place of its name": [
+        "test_a_staged_key_waits_for_any_resend_to_its_receiver[*]",
+    ],
     "`remember` counts from when a message was handled, so a new entry is never forgotten": [
         "test_a_message_that_is_forgotten_while_a_second_worker_has_it_has_one_effect[*]",
         "test_a_late_ack_does_not_make_the_rest_of_a_forgotten_batch_new",
