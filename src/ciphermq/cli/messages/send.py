@@ -206,7 +206,7 @@ def _show(run: DirectRun, seconds: float, *, as_json: bool) -> None:
     if run.confirmed > 1:  # for one large file, the rate would be "0/s"
         said += f" ({rate:,.0f}/s)"
     if before:
-        said += f"; an earlier run had sent {before} more from this input"
+        said += f"; messages of this input that earlier runs sent: {before}"
     fields = {
         "messages": run.total,
         "confirmed": run.confirmed,
