@@ -87,8 +87,9 @@ async def _recover_rejected(shop: Shop, sender: str) -> int:
 
     if rejected:
         await until(partial(asyncio.to_thread, have_receipts), f"the new receipts of {sender}")
+    # The runbook redrives single messages to spare cancelled ones, but the drill cancels none.
     for queue in {each["queue"] for each in rejected}:
-        await shop.operate(redrive.replace("QUEUE", queue))
+        await shop.operate(redrive.replace("QUEUE ID --identity TO", queue))
     return len(rejected)
 
 
