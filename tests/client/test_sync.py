@@ -255,7 +255,7 @@ def test_queues_and_exchanges(bob: sync.Client) -> None:
 def test_every_name_is_there(wrapper: type, original: type) -> None:
     """Except what only serves to build wrappers, and the loop's own counters."""
     inner = {"source", "arrivals", "fetch_opened", "send_chunks", "ask", "connections"}
-    inner |= {"bind_source", "skip_payloads"}
+    inner |= {"bind_source", "skip_payloads", "run_without_signals"}
     names = {name for name, _ in inspect.getmembers(original) if not name.startswith("_")}
     missing = names - inner - {name for name, _ in inspect.getmembers(wrapper)}
     assert missing == set()

@@ -19,6 +19,9 @@ from types import ModuleType
 import pytest
 
 INTENDED: dict[str, list[str]] = {
+    "the async `Relay` has the internal `run_without_signals`, which needs no blocking twin": [
+        "test_every_name_is_there[Relay-Relay]",
+    ],
     "`outbox status` prints the whole `outbox resend` command, in place of its name": [
         "test_a_staged_key_waits_for_any_resend_to_its_receiver[*]",
     ],
