@@ -43,6 +43,7 @@ RULES = (
             "transport/keepalive_thread.py",  # replaced as a whole
             "client/receiving/calls/watchdog.py",  # likewise
             # Not simulated:
+            "_common/debugger.py",  # a debugger stops real threads only
             "client/sync/",
             "crypto/keystore/pkcs11/",
             "server/logs.py",
@@ -63,7 +64,7 @@ RULES = (
 REPLACED = re.compile(
     r"ciphermq\._common\.(clock\.source|chance\.\w+|threads\.([A-Z]\w+|shared|standard_pool))"
     r"|ciphermq\.transport\.(sockets\.\w+|keepalive_thread\.keep_alive)"
-    r"|ciphermq\.client\.receiving\.watchdog\.watching"
+    r"|ciphermq\.client\.receiving\.calls\.watchdog\.watching"
 )
 """The names that a simulation replaces. A module that imported one would keep the real object."""
 
