@@ -344,8 +344,7 @@ async def test_an_inline_broker_stays_inside_the_tests_transaction(stack, place)
         with suppress(Failure):
             async with AsyncExitStack() as blocks:
                 db = await stack.begin_as_a_test(database, blocks)
-                if stack.kind != "django":
-                    inline.use(service, database=db)
+                inline.use(service, database=db)
                 kept = await check_inline(stack, inline, service, programs)
                 assert sorted(await stack.column(db, "SELECT what FROM effects")) == kept
                 raise Failure

@@ -19,6 +19,9 @@ from types import ModuleType
 import pytest
 
 INTENDED: dict[str, list[str]] = {
+    "`sent` lists no send in an open `atomic` block, unless `use` declares that block the test's": [
+        "test_an_inline_broker_stays_inside_the_tests_transaction[django*]",
+    ],
     "the async `Relay` has the internal `run_without_signals`, which needs no blocking twin": [
         "test_every_name_is_there[Relay-Relay]",
     ],
