@@ -199,8 +199,7 @@ class Service:
         return register
 
     def on_start(self, function: S) -> S:
-        """Call the decorated function at each start, before any handler, for example to create
-        tables.
+        """Call the decorated function at each start, before any handler, such as to create tables.
 
         Args:
             function: Takes a connection inside a transaction. Replicas call it one at a time.
