@@ -30,7 +30,7 @@ class OutboxHints:
     def __init__(self, database: str, *, is_postgres: bool) -> None:
         """`database` is the argument that the operator has given."""
         self.login_note = ""
-        """What the operator must know if the commands lack the address's password."""
+        """A note for the operator, for when the commands lack the address's password."""
         self._database = shlex.quote(database)
         if is_postgres:
             self._hide_password(database)

@@ -30,7 +30,7 @@ class _Note(NamedTuple):
 
 
 class PruneDecision(NamedTuple):
-    """What one prune may do."""
+    """The limits of one prune."""
 
     before_ms: int
     """The batches that were made before this time may be forgotten."""
