@@ -14,7 +14,8 @@
         alice.sender("bob").send("hello")
         assert [message.text for message in bob.receiver(limit=1)] == ["hello"]
 
-The plug-in `ciphermq.testing.pytest` has them as `ciphermq_inline` and `ciphermq_broker`.
+The plug-in `ciphermq.testing.pytest` provides these brokers as the fixtures `ciphermq_inline` and
+`ciphermq_broker`.
 """
 
 from ciphermq.testing.broker import TemporaryBroker

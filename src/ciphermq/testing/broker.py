@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Self
 from ciphermq._common import arguments
 from ciphermq.errors import UsageError
 
-# pytest imports this module at every start. So the other modules are imported only when a broker is
-# used.
+# With our pytest plug-in enabled, every test run imports this module. To keep that import quick,
+# the modules below are imported only when a broker is used.
 if TYPE_CHECKING:
     from ciphermq import sync
     from ciphermq._common.quantities import Seconds
@@ -34,8 +34,9 @@ class TemporaryBroker:
     use it. It ignores the `CIPHERMQ_` environment variables and leaves logging as it is. At the end
     of the block it stops, and its directory is deleted.
 
-    The methods are not coroutines. They block, but never wait for a client of the test, and may
-    be called from async code and from any thread. They raise `UsageError` outside of the block.
+    The methods are not coroutines. They block, but never wait for one of the test's clients, so
+    they may be called from async code and from any thread. They raise `UsageError` outside of the
+    block.
 
     Args:
         settings: The sections `access`, `delivery` and `limits` of the broker's configuration,
@@ -64,10 +65,10 @@ class TemporaryBroker:
         return self._opened.url
 
     def identity(self, name: str) -> Path:
-        """Return an identity, which the first call creates.
+        """Return the directory of the identity `name`, creating the identity at the first call.
 
-        Its key is registered and its inbox queue exists, so others can send to it at once. While
-        the broker is stopped, the registration waits for `start`.
+        The identity's key is registered and its inbox queue exists, so others can send to it at
+        once. If the broker is stopped, the key is registered at the next `start`.
 
         Args:
             name: The client id. `"admin"` is the administrator.
@@ -144,9 +145,9 @@ class TemporaryBroker:
 
         Args:
             service: The service. Its identity is created as by `identity`.
-            database: The test's database, which replaces the service's own while it runs. An
-                asynchronous engine of SQLAlchemy keeps no connections meanwhile, so that the test
-                can use it in any event loop.
+            database: The test's database, which replaces the service's own while it runs. If this
+                is an asynchronous SQLAlchemy engine, its connection pooling is turned off
+                meanwhile, so that the test can use the engine in any event loop.
             timeout: How long to wait.
 
         Raises:
@@ -165,7 +166,7 @@ class TemporaryBroker:
     def wait_until_idle(
         self, *others: Service, timeout: Seconds = 60.0, allow_errors: bool = False
     ) -> None:
-        """Wait until the services of `run` have handled and sent all messages that are due.
+        """Wait until the services started by `run` have handled and sent all due messages.
 
         By then, the services have received each other's receipts, and commit hooks have ended. A
         message whose transaction is still open counts as not sent.
@@ -174,13 +175,13 @@ class TemporaryBroker:
             *others: Services that were started in some other way, such as by FastAPI's
                 `TestClient`.
             timeout: How long to wait, by the real clock.
-            allow_errors: Whether to go on waiting when a message has failed or is a dead letter.
-                By default the exception of a handler in a service of `run`, or of its decoding, is
-                raised here.
+            allow_errors: Whether to go on waiting when a message has failed or is a dead letter. By
+                default, if a handler or the decoding of its payload raises an exception in a
+                service started by `run`, that exception is raised here.
 
         Raises:
-            AssertionError: A message has become a dead letter for any other reason. Each dead
-                letter is reported once.
+            AssertionError: A message has become a dead letter for a reason other than such an
+                exception. Each dead letter is reported once.
             WaitTimeout: Something is left to do after `timeout`. The error says what.
             UsageError: A service's message waits behind another deployment's message with the same
                 `key`.
@@ -206,12 +207,12 @@ class TemporaryBroker:
             wait_while(busy, seconds)
 
     def stop(self) -> None:
-        """Drop all connections and stop the broker, unless it is stopped. Its files stay."""
+        """Drop all connections and stop the broker, if it is running. Its files are kept."""
         with self._lock:
             self._opened.stop()
 
     def start(self) -> None:
-        """Start the broker again, unless it runs, with the queues and messages that it had."""
+        """Start a stopped broker again, with the queues and messages that it had."""
         with self._lock:
             self._opened.start()
 
@@ -248,8 +249,9 @@ class TemporaryBroker:
         try:
             return await asyncio.to_thread(self.__enter__)
         except asyncio.CancelledError:
-            # Cancellation doesn't stop the thread that runs `__enter__`. Closing either waits for
-            # that thread, or makes it refuse to start.
+            # Cancellation doesn't stop the thread that runs `__enter__`. If that thread is already
+            # starting the broker, `_close` waits for it. Otherwise the thread will find the broker
+            # closed, and won't start it.
             self._close()
             raise
 

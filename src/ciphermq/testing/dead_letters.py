@@ -11,7 +11,9 @@ from ciphermq.errors import NotFound
 from ciphermq.protocol.ids import DEAD_PREFIX
 
 _Failed: TypeAlias = Sequence[Container[tuple[str, str]]]
-"""For each service, the queue and the broker id of the messages that have caused an exception."""
+"""For each service, the messages on which a handler has failed, as pairs of the queue's name and
+the broker's id for the message.
+"""
 
 _MOST_PEEKED: Final = 100
 
@@ -33,7 +35,7 @@ class DeadLetterWatch:
     def new(self, admin: sync.Client, failed: _Failed) -> list[str]:
         """Describe the new dead letters, except those caused by a handler's exception.
 
-        The test is told about such an exception itself.
+        Those need no report, because `wait_until_idle` raises the handler's exception in the test.
         """
         found = dict(_dead_letters(admin, failed))
         new = [text for key, text in found.items() if key not in self._reported]

@@ -41,7 +41,7 @@ limit for the whole process.
 
 
 class _SettingsWithoutEnvironment(ServerSettings):
-    """Settings that ignore ``CIPHERMQ_SECTION__KEY``, which may name a production broker's data."""
+    """Server settings that ignore the environment, which may name a production broker's data."""
 
     @classmethod
     def settings_customise_sources(
@@ -81,7 +81,7 @@ class InProcessDeployment:
             stack.callback(self._loop.stop)
             self._server: Server | None = None
             self._registered: dict[str, bool] = {}
-            """The identities that the test has asked for, and whether each key is registered."""
+            """For each identity that the test has asked for, whether the broker has its key."""
             _reset_outboxes()
             stack.callback(_reset_outboxes)
             self._resources = stack.pop_all()
@@ -133,8 +133,8 @@ class InProcessDeployment:
     async def _stop(self) -> None:
         server = self._server
         if server is not None:
-            # A clean shutdown waits for the clients, whose event loop may be blocked in this very
-            # call. So drop their connections first.
+            # A clean shutdown waits for the clients, but their event loop may be blocked, because
+            # the test is waiting for this very call. So drop their connections first.
             await self._drop_connections()
             self._server = None
             await asyncio.shield(server.stop())
@@ -148,7 +148,8 @@ class InProcessDeployment:
 def _reset_outboxes() -> None:
     """Close every Outbox, so that each looks up its identity again when it is next used.
 
-    A module-level Outbox outlives a test, but each deployment issues identities from its own CA.
+    An Outbox in a module's global variable outlives a test. It must not keep that test's identity,
+    because each temporary broker has its own CA.
     """
     for outbox in list(OUTBOXES):
         outbox.close()

@@ -1,4 +1,4 @@
-"""Lets a test and its service, which have different event loops, use one asynchronous engine."""
+"""Lets a test and its service share an async SQLAlchemy engine across their two event loops."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from ciphermq.errors import UsageError
 
 @contextmanager
 def in_any_loop(database: Any) -> Iterator[None]:
-    """Within the block, an asynchronous engine of SQLAlchemy keeps no connection for reuse.
+    """Turn off connection pooling during the block, if `database` is an async SQLAlchemy engine.
 
-    A connection works only in the event loop that opened it. Raises `UsageError` for an asyncpg
-    pool, because the whole pool is tied to one event loop.
+    A pooled connection could be reused in another event loop, but works only in the loop that
+    opened it. Raises `UsageError` for an asyncpg pool, because the whole pool is tied to one event
+    loop.
     """
     if "asyncpg" in sys.modules and isinstance(database, sys.modules["asyncpg"].Pool):
         raise UsageError(
@@ -42,8 +43,8 @@ def in_any_loop(database: Any) -> Iterator[None]:
 def _unpooled(kind: type[Any]) -> type[Any]:
     """Return a subclass of the pool class `kind` that behaves like `NullPool`.
 
-    A real `NullPool` won't do, because the Inbox can't copy such a pool's settings if the engine
-    has an event listener.
+    A real `NullPool` won't do, because the Inbox copies the settings of the engine's pool. That
+    copy fails for a `NullPool` if the engine has an event listener.
     """
     null = import_module("sqlalchemy.pool").NullPool
     methods = {name: getattr(null, name) for name in ("_do_get", "_do_return_conn")}

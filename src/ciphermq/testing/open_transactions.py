@@ -1,4 +1,4 @@
-"""Detects open transactions that may have added a message, which is invisible until they commit."""
+"""Detects open transactions that may have added a message to an Outbox, but not yet committed."""
 
 from __future__ import annotations
 
@@ -18,18 +18,21 @@ _FILE: Final = "SELECT file FROM pragma_database_list WHERE name = 'main'"
 
 
 class OpenTransactions:
-    """Watches the databases of one broker's services."""
+    """Looks for uncommitted sends in the databases of the services that use one test broker."""
 
     def __init__(self) -> None:
         self._ended: dict[ServiceDatabase, int] = {}
-        """For each SQLite database, the count of sends when the file last had no writer."""
+        """For each SQLite database, how many messages its service had sent when the file was last
+        seen without an open write transaction.
+        """
 
     def may_have_message(self, database: ServiceDatabase) -> bool:
         """Return whether an open transaction may have added a message to the Outbox."""
         if not database.is_local:
             return bool(database.read(query(_WRITERS)))
-        # SQLite doesn't tell which tables a writer has changed. So any writer counts, but only if
-        # the service has sent something since the file last had no writer.
+        # SQLite doesn't tell which tables a writer has changed. So assume that any open write
+        # transaction has added a message, unless the service has sent nothing since the file was
+        # last seen without a writer.
         sends = database._sends  # noqa: SLF001
         if sends != self._ended.get(database, 0):
             if _has_writer(database.read(query(_FILE))[0][0]):

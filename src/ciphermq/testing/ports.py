@@ -1,4 +1,4 @@
-"""Loopback ports for servers that bind them later, or again after a kill.
+"""Reserves loopback ports for servers that bind them later, or bind them again after a restart.
 
 A port that is free now can be taken before its server binds it, in two ways:
 
@@ -40,7 +40,7 @@ def ephemeral_range() -> tuple[int, int]:
 
 
 def usable_blocks(first_ephemeral: int, last_ephemeral: int) -> list[int]:
-    """Return the first port of each block that lies outside the ephemeral range.
+    """Return the first port of each block of `BLOCK_SIZE` ports outside the ephemeral range.
 
     If no block lies outside that range, all blocks are returned.
     """
@@ -55,7 +55,10 @@ class PortPool:
     """Hands out ports that no other pool on this machine hands out while this process lives."""
 
     def __init__(self, blocks: Sequence[int] | None = None) -> None:
-        """Choose from `blocks`, given by their first ports, or by default from all usable ones."""
+        """Create a pool. `blocks` gives the first port of each range of ports that it may reserve.
+
+        By default, the pool may reserve any range that `usable_blocks` returns.
+        """
         self._blocks = blocks
         self._reservations: list[socket.socket] = []
         self._ports: list[int] = []

@@ -1,7 +1,7 @@
-"""Runs a PostgreSQL in a directory of its own, for demos and benchmarks.
+"""Runs a PostgreSQL server in a directory of its own, for demos and benchmarks.
 
-It listens on loopback only, with passwords, and ends with the program that started it. PostgreSQL
-refuses to run as root, so root starts it as Debian's user ``postgres``.
+The server listens on loopback only, with passwords, and ends with the program that started it.
+PostgreSQL refuses to run as root, so root starts it as Debian's user ``postgres``.
 """
 
 from __future__ import annotations
@@ -90,8 +90,8 @@ class PostgresServer:
         """Start the server, and wait until it accepts connections."""
         deadline = time.monotonic() + _START_TIMEOUT
         while not self._try_to_start(deadline):
-            # After a server was killed, its children hold its shared memory until they notice. A
-            # new server can't start before that, so retry.
+            # After a server was killed, its children hold its shared memory until they notice the
+            # kill. A new server can't start before that, so retry.
             time.sleep(0.1)
 
     def _initialise(self) -> None:

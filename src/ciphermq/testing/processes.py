@@ -48,7 +48,7 @@ class Place(NamedTuple):
 
     address: str = "127.0.0.1"
     enter: tuple[str, ...] = ()
-    """The prefix that runs a command there, such as ``nsenter`` and its arguments."""
+    """The words to put before a command to run it on this host, such as ``nsenter …``."""
 
 
 HERE: Final = Place()
@@ -92,14 +92,15 @@ class CommandProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                # Turn HTTP off by default, because a production broker may be using that port.
+                # Turn the broker's HTTP listener off by default, because a production broker on
+                # this machine may be using its port.
                 env=_without_settings(os.environ) | {"CIPHERMQ_HTTP__ADDRESS": "", **environment},
                 start_new_session=True,  # Ctrl-C should only reach the parent
             )
 
     @property
     def pid(self) -> int:
-        """The command's process id. The launcher replaces itself with the command."""
+        """The command's process id. The launcher calls exec, so the command keeps its id."""
         return self._popen.pid
 
     @property
@@ -162,7 +163,7 @@ class CommandProcess:
 
 
 class TemporaryDeployment:
-    """A deployment in its own directory, whose processes end with the block.
+    """A deployment in its own directory. Its processes are killed at the end of the `with` block.
 
     The broker keeps its loopback port, so that it can be killed and started again while its clients
     try to reconnect.
@@ -228,7 +229,7 @@ class TemporaryDeployment:
         """
         environment = {
             HOME_VARIABLE: str(self.deployment.home),
-            "SQLITE_TMPDIR": str(self.directory),  # a kill can leave a file of SQLite behind
+            "SQLITE_TMPDIR": str(self.directory),  # a kill can leave a temporary file behind
             **(settings or {}),
         }
         if identity is not None:
@@ -278,8 +279,10 @@ class TemporaryDeployment:
         )
 
     def _wait(self, what: str, prefix: str, good: Callable[[Rows], bool], fault: str) -> None:
-        """Wait until `good` accepts the rows of the broker's list `what`, or raise
-        `WaitTimeout`."""
+        """Poll the broker's list of `what`, such as "queues", until `good(rows)` is true.
+
+        After `START_TIMEOUT`, raise `WaitTimeout` with the text `fault`.
+        """
 
         async def listed() -> None:
             async with self._connect(ADMINISTRATOR) as client:

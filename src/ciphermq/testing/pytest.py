@@ -2,8 +2,9 @@
 
     pytest_plugins = ["ciphermq.testing.pytest"]
 
-The plug-in has no entry point on purpose. pytest rewrites the assertions in every module of a
-package that has one, which would slow down each test run that imports CipherMQ.
+The plug-in is deliberately not registered through an entry point. pytest rewrites the assertions in
+every module of a package with such an entry point, which would slow down each test run that imports
+CipherMQ.
 """
 
 from __future__ import annotations

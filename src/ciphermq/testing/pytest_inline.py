@@ -16,7 +16,7 @@ pytest_plugins = ["ciphermq.testing.pytest"]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Start a broker for the whole run, which serves imports and fixtures of any scope."""
+    """Start a broker for the whole run, for messages sent outside of tests, such as at import."""
     config.add_cleanup(InlineBroker().start().stop)
 
 

@@ -1,4 +1,4 @@
-"""Runs RabbitMQ nodes of Debian's package in directories of their own, for demos and benchmarks.
+"""Runs RabbitMQ nodes from Debian's package, each in its own directory, for demos and benchmarks.
 
 A node listens on one address only, by default on loopback, and ends with the program that started
 it.
@@ -59,7 +59,9 @@ class RabbitNode:
         self.name = name
         self.place = place
         self.prefix = prefix
-        """The installation to run. Changing this before a start upgrades the node."""
+        """The directory of the RabbitMQ installation to run, or None for Debian's. To upgrade the
+        node, change this attribute before the next start.
+        """
         self.port, self.management, self._distribution = (free_port() for _ in range(3))
         self._beside = beside
         self._settings = dict(settings or {})

@@ -20,7 +20,7 @@ from unittest import mock
 from ciphermq._common import clock, limits
 
 _MONOTONIC: Final = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
-"""The clock behind `time.monotonic`, on macOS and elsewhere."""
+"""The id of the system clock that `time.monotonic` reads. macOS uses `CLOCK_UPTIME_RAW`."""
 
 _MOST_AHEAD_NS: Final = limits.CLOCK_SKEW * 10**9
 """The longest jump into the future, made with the library time-machine, that CipherMQ follows.
@@ -76,8 +76,9 @@ class _TestTime(_RealTime):
 
     def time_ns(self) -> int:
         real: int = _REAL.time_ns()
-        # freezegun gives some threads the real time, so its time must not be followed. It doesn't
-        # patch this function, which therefore shows only time-machine's time.
+        # Follow the fake time of the library time-machine, but not freezegun's, because freezegun
+        # gives some threads the real time. freezegun doesn't patch `clock_gettime_ns`, so this call
+        # sees only time-machine's changes.
         shown = time.clock_gettime_ns(time.CLOCK_REALTIME)
         return shown if 0 < shown - real < _MOST_AHEAD_NS else real
 
@@ -108,7 +109,7 @@ def real_date_classes() -> Iterator[None]:
 def in_use() -> Iterator[None]:
     """Make CipherMQ use the real clock during the block, unless it runs on a simulated clock.
 
-    Blocks may overlap.
+    Several of these `with` blocks may be open at once, and may end in any order.
     """
     global _users
     with _lock:

@@ -31,8 +31,8 @@ _POLL: Final = 0.02
 _UNSETTLED: Final = (
     "SELECT DISTINCT receivers, routing_key, again_ms = 0 FROM ciphermq_outbox_waiting"  # noqa: S608
     " JOIN ciphermq_outbox_route r ON r.id = route WHERE due_ms <= $1::bigint"
-    # Skip messages that are held back by their ordering key. Each waits for a message that this
-    # query finds anyway, or for a message that is not due.
+    # Skip messages that wait for an earlier message with the same ordering key. Either this query
+    # finds that earlier message anyway, or the earlier message is not due.
     " AND again_ms >= -1"
     f" AND {foreign_rows.not_among(2)}"
     " UNION SELECT receivers, routing_key, 1 = 1 FROM ciphermq_outbox_sealed"
@@ -42,13 +42,13 @@ _UNSETTLED: Final = (
 
 
 class ServiceThread:
-    """A service with an event loop of its own, so that blocking and async tests can use it."""
+    """Runs a service in its own thread and event loop, so blocking and async tests can use it."""
 
     def __init__(self, service: Service, database: object, identity: Path, url: str) -> None:
         self.service = service
         self.handler_errors: list[Exception] = []
         self.failed: set[tuple[str, str]] = set()
-        """The queue and the broker id of each message on which a handler has failed."""
+        """The queue's name and the broker's id for each message on which a handler has failed."""
         self._failure: BaseException | None = None
         self._runner: ServiceRunner | None = None
         begun = threading.Event()
@@ -134,7 +134,8 @@ def why_busy(
             raise thread.handler_errors.pop(0)
         if allow_errors:
             thread.handler_errors.clear()
-    # A handler that ran during these checks may have added to an Outbox that was already checked.
+    # A handler that ran during these checks may have added a message to an Outbox that was already
+    # checked. So the services are idle only if no handler was called meanwhile.
     if reason is None and calls != [each.metrics.calls for each in runners.values()]:
         return "the handlers are still busy"
     return reason
@@ -177,6 +178,7 @@ def _work_left(
         if count := info["messages_ready"] + info["messages_unacked"]:
             yield f"the queue {queue} still has {count} messages"
     for name, runner in runners.items():
-        # A message is acked at its commit, before the hooks that follow the commit.
+        # A message is acked when its handler's transaction commits. The after-commit hooks run
+        # later, so an empty queue doesn't show that they have ended.
         if any(worker.calls_in_transaction() for worker in runner._workers):
             yield f"a handler of {name}, or a hook after its commit, is still running"

@@ -26,7 +26,7 @@ _CONFIG_VARIABLE: Final = "SOFTHSM2_CONF"
 
 
 class SoftToken:
-    """A token in `directory`, which is visible to this process and its children."""
+    """A SoftHSM token whose files are in `directory`. This process and its children can use it."""
 
     def __init__(self, directory: Path, label: str = "CipherMQ") -> None:
         """Make the token. Raises `UsageError` if SoftHSM is not installed."""
@@ -47,7 +47,7 @@ class SoftToken:
         self.token = _make(TokenAddress(module, label), self.pin_file)
 
     def plan(self, *, signing: bool = False) -> TokenPlan:
-        """Return the plan for an identity that keeps its receiving key on the token.
+        """Return the options for creating an identity that keeps its receiving key on the token.
 
         With `signing`, the certificate's key is kept on the token too.
         """

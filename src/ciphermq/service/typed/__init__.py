@@ -3,11 +3,12 @@ into a value.
 
 `encoding` and `decoding` are the entry points. Each other module has one rule:
 
-- `records`, `shapes`: what a class or an annotation consists of.
+- `records`, `shapes`: the fields of a class, and the types inside an annotation.
 - `writing`: pydantic writes its own classes, and msgspec writes everything else.
-- `reading`: each part is read by the library that wrote it.
+- `reading`: each part of a value is read by the library that wrote that part.
 - `pydantic_parts`: parts that pydantic reads are validated as strictly as the rest.
-- `unions`: a tag decides between classes. Without a tag, exactly one class must fit.
+- `unions`: a tag, which is a field with a constant value, decides between a union's classes.
+  Without a tag, exactly one class must fit.
 - `comparing`: what counts as the same value.
 - `loose_fields`: a value whose only fault is that it doesn't fit its annotation is sent, with a
   warning.

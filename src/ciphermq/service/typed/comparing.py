@@ -34,8 +34,9 @@ def difference(
 ) -> Misfit | None:
     """Return how `got` differs from `sent`, or None if it doesn't. The result quotes neither value.
 
-    `write` encodes a part as JSON. Without `write`, no part may change its class, and parts of type
-    `Any` are not compared.
+    `write` is the function that encodes a value as JSON. With `write`, a nested value may change
+    its class as long as its JSON stays the same. Without `write`, no such conversion is allowed,
+    and nested values of type `Any` are not compared.
     """
     return Comparison(write).of(sent, got, shape)
 
@@ -49,10 +50,13 @@ class Comparison:
         self._write = write
         self._in_pydantic = self._has_set = False
         self._doubt: Misfit | None = None
-        """A difference that the serialisers or settings of a pydantic class may explain."""
+        """A difference inside a pydantic object that the class's own serialisers or settings may
+        explain. It is reported only if pydantic's JSON for the sent and the received object differs
+        too.
+        """
 
     def of(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
-        """Return the first difference between the two values."""
+        """Return the first difference between `sent` and `got`, or None if there is none."""
         if type(sent) in SCALARS and type(got) in SCALARS and sent == got:
             return None
         if (shape := shape.bare).kind is Kind.UNION:
@@ -143,8 +147,9 @@ class Comparison:
             return self._first(sent.values(), (got[key] for key in sent), parts)
         if len(sent) != len(got):
             return _changed()
-        # JSON's keys are always text, so a number is spelt differently as a key than as a value. We
-        # therefore compare the keys by writing them as keys.
+        # JSON's keys are always text, so the number 1 is written as "1" when it is a key. To
+        # compare the dicts' keys as JSON has them, encode each dict with its values replaced by
+        # their positions.
         is_same = keys.bare.kind is not Kind.UNION and self._has_same_json(
             *(dict(zip(each, range(len(each)), strict=True)) for each in (sent, got))
         )
@@ -176,9 +181,10 @@ class Comparison:
         if self._write is None or got is None or hasattr(got, "get_secret_value"):
             return found
         if isinstance(sent, Enum) and isinstance(got, Enum) and sent.name != got.name:
-            return found  # another enum has given the same value another meaning
+            return found  # the same value has another name, and so another meaning
         if shape.kind is not Kind.ANY and (isinstance(sent, BINARY) or isinstance(got, BINARY)):
-            # Bytes and their base64 have the same JSON, and are not the same value.
+            # Bytes are written as base64 text, so they have the same JSON as that text. But the
+            # text is a different value, so compare the values and not their JSON.
             texts = [each.encode() if isinstance(each, str) else each for each in (sent, got)]
             return None if texts[0] == texts[1] else found
         if {type(sent), type(got)} == {float, Decimal} and Decimal(str(sent)) == Decimal(str(got)):
@@ -207,15 +213,17 @@ class Comparison:
         return None
 
     def _sort_key(self, value: Any) -> bytes:
-        """Return a sort key by which the items of two sets are paired up. The key ignores order,
-        because an item may itself contain sets.
+        """Return a key for sorting the items of two sets, so that they can be compared in pairs.
+
+        An item may itself contain sets, so the key ignores the order of everything inside the item.
         """
         return _unordered(json.loads(self._json(value) or b"null")).encode()
 
 
 def _member(union: TypeShape, sent: Any, got: Any) -> TypeShape | None:
-    """Return the union's member by which to compare the values, or None if a value of one member
-    has arrived as another member.
+    """Return the member of `union` that should guide the comparison of `sent` and `got`.
+
+    Return None if the value was sent as one member of the union and has arrived as another.
     """
     members = [it.bare for it in union.members if it.bare.cls is not NoneType]
     if anything := [each for each in members if each.kind is Kind.ANY]:
@@ -227,8 +235,9 @@ def _member(union: TypeShape, sent: Any, got: Any) -> TypeShape | None:
         return None if own and not _is_equal(sent, got) else _UNKNOWN
     if len(both) == 1 or not isinstance(got, (Mapping, *_COLLECTIONS)):
         return both[0]
-    # Several container members fit. Trying each in turn would take exponential time in a recursive
-    # type, so we merge them into one container of unions.
+    # The values fit several of the union's container types. Trying each in turn would take
+    # exponential time in a recursive type. So merge the containers: `list[A] | list[B]` becomes
+    # `list[A | B]`.
     is_mapping = isinstance(got, Mapping)
     keys = [each.parts[0] for each in both if each.kind is Kind.MAPPING]
     values = [it for each in both for it in each.parts[each.kind is Kind.MAPPING :]]
@@ -242,12 +251,13 @@ def _union_of(shapes: list[TypeShape]) -> TypeShape:
 
 
 def _is_same_plain(sent: Any, got: Any) -> bool:
-    """Return whether both are equal dicts or lists. This is a fast path for the usual content of
-    `Any`.
+    """Return whether `got` is a plain dict or list that equals `sent`.
+
+    This is a fast path, because a field of type `Any` usually holds such a value.
     """
     try:
         return type(got) in (dict, list) and (sent == got) is True
-    except ValueError:  # an array's `==` gives an array
+    except ValueError:  # `==` on a NumPy array gives an array, which has no truth value
         return False
 
 
@@ -273,13 +283,13 @@ def _is_equal(sent: Any, got: Any) -> bool:
     if not has_equality and hasattr(sent, "__dict__") and not isinstance(sent, Enum):
         return difference(vars(sent), vars(got), _UNKNOWN) is None
     # `==` gives no useful answer for NaN, which is unequal to itself, or for an array, where it
-    # returns an array. Compare those by `repr`.
+    # returns an array. Compare such values by their `repr`.
     has_no_answer = answer is not False or sent != sent
     return has_no_answer and repr(sent) == repr(got)
 
 
 def may_hold(member: TypeShape, value: object) -> bool:
-    """Return whether this member of a union could be the value's type."""
+    """Return whether `value` could be an instance of `member`, which is one type of a union."""
     if member.cls is None:
         return False
     if member.kind is Kind.VALUE:
@@ -292,8 +302,9 @@ def _is_excluded(info: Any, value: object) -> bool:
 
 
 def _origin(cls: type) -> type:
-    """Return the generic class behind a pydantic class such as `Box[int]`, or else `cls`. pydantic
-    makes `Box[int]` a separate class, but its values equal those of `Box`.
+    """Return `Box` for a generic pydantic class such as `Box[int]`, or else `cls` itself.
+
+    pydantic makes `Box[int]` a separate class, but its instances can equal instances of `Box`.
     """
     return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
 

@@ -1,4 +1,4 @@
-"""Makes a handler's argument from a payload, as the handler's annotation asks.
+"""Decodes a payload into the type with which the handler's argument is annotated.
 
 `send` writes text and bytes as they are, and marks everything else as JSON. So if an annotation
 accepts both raw and JSON payloads, the message's content type says which to try first.
@@ -57,7 +57,7 @@ def decoder_for(annotation: Any) -> Decoder:
             return decode(message)
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             (misfit := misfit_of(error, shape)).expected = shape.name
-            raise misfit  # noqa: B904 - it has its cause
+            raise misfit  # noqa: B904 - `misfit_of` has set `__cause__`
 
     return decode_or_explain
 
@@ -65,8 +65,8 @@ def decoder_for(annotation: Any) -> Decoder:
 def describe_invalid(error: Exception) -> dict[str, str]:
     """Return the log's fields for a decoder's error: `expected`, `problem`, and `field` if known.
 
-    The fields quote only names from the handler's own code. The error's traceback may quote the
-    payload.
+    These fields are safe to log, because they quote only names from the handler's own code. The
+    error's traceback is not safe, because it may quote the payload.
     """
     if not isinstance(error, Misfit):
         return {"problem": type(error).__name__}
@@ -81,11 +81,12 @@ def _decoder(shape: TypeShape) -> Decoder:
         return lambda message: message.text if shape.cls is str else message.payload
     read_raw = _raw_reader(shape)
     if read_raw is not None and shape.bare.kind is Kind.UNION and _is_plain(shape):
-        # `send` never writes plain text as JSON. So when reading JSON, try the other members before
-        # `str`.
+        # `send` writes a `str` as raw text, not as JSON. So a JSON string was probably sent as
+        # another member of the union, such as a UUID. Try those members before `str`.
         members = sorted(shape.members, key=lambda each: each.bare.cls is str)
         shape = TypeShape(shape.annotation, Kind.UNION, parts=members)
-    # Release 2.0.0b3 accepted the annotations that are read laxly, so we must not refuse those.
+    # Release 2.0.0b3 accepted the annotations for which `reads_laxly` is true. Programs may rely on
+    # that, so only the other annotations are checked for ambiguous unions with `str`.
     if not reads_laxly(shape):
         for part in _inner_shapes(shape):
             _check_text_unions(part, set())
@@ -111,7 +112,10 @@ def _is_plain(union: TypeShape) -> bool:
 
 
 def _inner_shapes(shape: TypeShape) -> list[TypeShape]:
-    """Return the shape's parts that are not fields of a class. `send` can't know their types."""
+    """Return the types nested in `shape` outside of any class's fields, such as a list's item type.
+
+    Only the receiver's annotation names these types, so `send` can't check values against them.
+    """
     found: list[TypeShape] = []
     for member in (each.bare for each in shape.members):
         if member.kind is Kind.RECORD:

@@ -1,4 +1,4 @@
-"""Splits JSON into its parts. A part keeps its text, so that no number loses a digit."""
+"""Splits a JSON object or array into its parts, which stay JSON text so no number is rounded."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def join(parts: Mapping[str, bytes] | list[bytes]) -> bytes:
 
 
 def find(parts: Parts, paths: Iterable[Path]) -> bytes | None:
-    """Return the part at the first of these paths that exists."""
+    """Return the JSON text at the first of `paths` that exists in `parts`, or None."""
     for first, *rest in paths:
         try:
             part: bytes = parts[first]  # type: ignore[index]

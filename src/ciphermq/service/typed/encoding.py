@@ -1,8 +1,9 @@
-"""Makes the payload for a value that a service sends, and refuses one that would arrive changed.
+"""Encodes a value that a service sends, and refuses a value that would arrive changed.
 
-The check reads the JSON as a handler would, and compares the result with the value. A list or a
-dict has no annotation to go by, so each object in it is checked as its own class. A value whose
-only fault is that it doesn't fit its annotation is sent with a warning: see `loose_fields`.
+To check a value, this module reads its JSON back as a handler would, and compares the result with
+the original. A list or a dict has no annotation to go by, so each object in it is checked against
+the object's own class. A value whose only fault is that it doesn't fit its annotation is sent with
+a warning: see `loose_fields`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from ciphermq.service.typed.writing import Unwritable, parts_of, write, write_pa
 
 _JSON: Final = "application/json"
 _MASK: Final = b'"**********"'
-"""What pydantic writes for a secret."""
+"""The JSON that pydantic writes in place of a secret, such as a `SecretStr`."""
 
 _REMEDY: Final = (
     "give each field a value of its annotated type, and check the class's aliases, serialisers, "
@@ -39,7 +40,7 @@ _REMEDY: Final = (
 
 
 class _NotPreserved(Exception):
-    """The receiver would get another value. The text says why, and doesn't quote the value."""
+    """The receiver would get a different value. The error's text says why, but quotes no data."""
 
 
 def encode(value: object) -> tuple[Payload, str | None]:
@@ -97,15 +98,17 @@ def _find_replaced(value: Any, *, has_null: bool, has_mask: bool) -> None:
 
 
 def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = None) -> None:
-    """Raise `_NotPreserved` if reading the value's JSON back gives another value, and add its loose
-    fields to `loose`. `data` is that JSON if the value is the whole payload.
+    """Raise `_NotPreserved` if reading the value's JSON back gives a different value.
+
+    Fields whose only fault is that their value doesn't fit their annotation are added to `loose`
+    instead. `data` is the value's JSON if the value is the whole payload, and otherwise None.
     """
     shape = class_shape(value.__class__)
     if shape.kind is Kind.RECORD and hasattr(value, "__orig_class__"):  # made as `Box[Order](...)`
         with suppress(TypeError):  # a type argument may be unhashable
             shape = class_shape(value.__orig_class__)
-    # A time or an enum is checked only if it is the whole payload. Inside a dict it simply arrives
-    # in its JSON form.
+    # A value without fields, such as a time or an enum, is checked only if it is the whole payload.
+    # Inside a dict, such a value simply arrives in its JSON form.
     is_named = shape.kind is Kind.RECORD or (data is not None and shape.kind is Kind.VALUE)
     if not is_named or (read := _reader(shape)) is None:
         for part in parts_of(value):
@@ -126,8 +129,9 @@ def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = N
 
 @lru_cache(maxsize=1024)
 def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]], Any] | None:
-    """Return a function that reads a value back from its JSON, or None if no handler could validate
-    the class.
+    """Return a function that reads a value of this type back from its JSON.
+
+    Return None if no handler could validate the class, so that there is nothing to check.
     """
     if pydantic_parts.unvalidated_classes(shape):
         return None
@@ -143,8 +147,9 @@ def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]],
         try:
             return read_whole(data or write_part(value))
         except Misfit as misfit:
-            # Only a non-pydantic record gets a second reading, field by field. pydantic writes
-            # according to the annotations, so JSON that it can't read back may have lost data.
+            # The JSON doesn't fit the class. If pydantic wrote that JSON, it may have lost data,
+            # because pydantic writes according to the annotations. So only other classes are read
+            # again, field by field, to find the field that doesn't fit.
             is_whole = shape.kind is Kind.RECORD and not shape.is_pydantic_class
             if isinstance(misfit, Ambiguous) or not is_whole:
                 raise
@@ -162,8 +167,10 @@ def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]],
 
 @lru_cache(maxsize=1024)
 def _field_readers(record: TypeShape) -> dict[str, Callable[[bytes], Any] | None]:
-    """Return a reader for each field, or None for a field with a type variable. A `Box` value
-    doesn't say which `Box[T]` the handler will name.
+    """Return a function for each field that reads the field's JSON.
+
+    A field whose type has a type variable gets None, because an instance of a generic class `Box`
+    doesn't say which `Box[T]` the receiving handler expects.
     """
     return {
         field.name: (
@@ -176,8 +183,10 @@ def _field_readers(record: TypeShape) -> dict[str, Callable[[bytes], Any] | None
 
 
 def _read_by_fields(value: Any, record: TypeShape, loose: list[LooseField]) -> Any:
-    """Rebuild the value field by field, so that hooks such as `__post_init__` run. A field that
-    can't be read by its annotation is checked as its own class.
+    """Rebuild the value from the JSON of each field, and run hooks such as `__post_init__`.
+
+    If a field's JSON can't be read as the annotated type, the field's value is checked against the
+    value's own class instead.
     """
     has_hooks = hasattr(record.cls, "__post_init__") or hasattr(record.cls, "__attrs_attrs__")
     values = {}
@@ -209,7 +218,7 @@ def _read_by_fields(value: Any, record: TypeShape, loose: list[LooseField]) -> A
 def _copy(value: Any) -> Any:
     try:
         return copy.deepcopy(value)
-    except TypeError:  # a `memoryview`, say
+    except TypeError:  # some values, such as a `memoryview`, can't be copied
         return msgspec.json.decode(write_part(value))
 
 

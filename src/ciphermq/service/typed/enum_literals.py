@@ -1,8 +1,9 @@
 """Lets pydantic read a `Literal` of an `Enum`'s members from JSON, such as a union's tag.
 
 JSON has the member's value, and pydantic compares that value with the member itself. The two are
-equal only if the enum inherits from `str` or `int`. For other enums, a copy of pydantic's schema
-first replaces the value with its member. The application's classes stay as they are.
+equal only if the enum inherits from `str` or `int`. For other enums, this module validates with a
+copy of pydantic's schema, which first replaces the value with its member. The application's classes
+stay as they are.
 """
 
 from __future__ import annotations
@@ -16,11 +17,13 @@ if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
 _NOT_VALIDATION: Final = ("default", "metadata", "serialization")
-"""The keys of a schema whose values are the application's own, or play no part in validation."""
+"""The keys of a pydantic schema that are copied without looking inside. Their values are the
+application's own data, or play no part in validation.
+"""
 
 
 def json_validator(adapter: TypeAdapter[Any]) -> Callable[[bytes], Any]:
-    """Return the adapter's `validate_json`, or a function like it that also reads such literals."""
+    """Return the adapter's `validate_json`, or an equivalent that reads `Literal[Enum.X]` too."""
     from pydantic_core import SchemaValidator
 
     found: list[Enum] = []
@@ -46,7 +49,8 @@ def _reading_members(schema: Any, found: list[Enum]) -> Any:
     if not isinstance(schema, dict):
         return schema
     kind = schema.get("type")
-    # A dict without a schema's `type` maps field names, and a field may be named "default".
+    # A dict without a `type` string is not a schema, but maps field names to schemas. Skip none of
+    # its keys, because a field may be named "default".
     skipped = _NOT_VALIDATION if isinstance(kind, str) else ()
     copy = {
         key: value if key in skipped else _reading_members(value, found)
@@ -68,8 +72,9 @@ def _unequal_to_value(values: Iterable[object]) -> list[Enum]:
 
 
 def _member_for(members: list[Enum], value: object) -> object:
-    """Return the member that has this value, or else the value. `true` doesn't match a value
-    of 1.
+    """Return the enum member that has this value, or else `value` itself.
+
+    JSON's `true` doesn't match a member whose value is 1, although Python calls them equal.
     """
     for member in members:
         if member.value == value and isinstance(member.value, bool) == isinstance(value, bool):

@@ -1,9 +1,9 @@
-"""Tells a loose field, whose value is not of its annotated type, from a value that sending would
-change.
+"""Distinguishes a loose field from a value that would change when it is sent.
 
-Python doesn't enforce annotations, so programs have `note: str = None`, or a subclass in a field.
-The JSON of such a value is complete, and a handler that takes a `dict` or a wider class gets all of
-it. So `send` only warns.
+A field is loose if its value is not of its annotated type. Python doesn't enforce annotations, so
+programs have `note: str = None`, or an instance of a subclass in a field. The JSON of such a value
+is complete, and a handler that takes a `dict` or a more general class gets all of the data. So
+`send` only warns about a loose field.
 """
 
 from __future__ import annotations
@@ -28,15 +28,17 @@ _warned: Final = WeakKeyDictionary[type, set[str]]()
 
 
 class LooseField(NamedTuple):
-    """A field whose value doesn't fit its annotation. This record never contains the value."""
+    """Describes a field whose value doesn't fit its annotation, without containing that value."""
 
     record: TypeShape
     name: str
-    """The field's name, or empty if the class as a whole can't read its JSON."""
+    """The field's name. It is empty if the problem can't be traced to a single field."""
     problem: str
 
     def warn_once(self) -> None:
-        """Log a warning, once for each field. We avoid `warnings`, which many test suites turn into
+        """Log a warning, unless one has already been logged for this field.
+
+        This doesn't use the module `warnings`, because many test suites turn its warnings into
         errors.
         """
         names = _warned.setdefault(self.record.cls, set())
@@ -53,11 +55,17 @@ class LooseField(NamedTuple):
 
 
 class LooseComparison(Comparison):
-    """Collects the differences that loose fields explain, and returns only the others."""
+    """A comparison that tolerates fields whose value merely doesn't fit their annotation.
+
+    Such fields are added to the list `loose`. Only other differences are returned.
+    """
 
     def __init__(self, loose: list[LooseField], check_alone: Callable[[Any], None]) -> None:
-        """Create the comparison. `check_alone` checks the objects in a sent value that has no
-        counterpart in the value that was read back.
+        """Create the comparison.
+
+        Some of the sent data may have no counterpart in the value that was read back, such as the
+        fields that a subclass adds. That data is passed to `check_alone`, which checks it
+        separately.
         """
         super().__init__(write_part)
         self._loose = loose
@@ -138,7 +146,10 @@ class LooseComparison(Comparison):
 
 
 def _union_changes_class(shape: TypeShape, sent: Any, got: Any) -> bool:
-    """Return whether a union has chosen another class than the nearest base class of `sent`."""
+    """Return whether the object `sent` was read back as the wrong member of the union `shape`.
+
+    The right member is the nearest base class of `sent` among the union's members.
+    """
     if type(sent) is type(got) or not records.is_record(type(sent)):
         return False
     members = [each.bare for each in shape.members if each.bare.cls is not NoneType]

@@ -48,7 +48,7 @@ _PYDANTIC: Final = {
 
 
 class Misfit(ValueError):
-    """A payload doesn't fit its type. Its text is safe to log, but its `__cause__` is not."""
+    """A payload doesn't fit its type. This error's text is safe to log, but not its `__cause__`."""
 
     def __init__(self, problem: str, field: str = "") -> None:
         super().__init__(problem, field)
@@ -56,7 +56,7 @@ class Misfit(ValueError):
         self.field = field
         """The outermost class and the fields that lead to the problem: `Order.lines.price`."""
         self.expected = ""
-        """The annotation of the whole payload."""
+        """The name of the type that the whole payload was expected to have."""
 
     def __str__(self) -> str:
         problem = f"{self.field}: {self.problem}" if self.field else self.problem
@@ -74,7 +74,7 @@ class Ambiguous(Misfit):
 
 
 def misfit_of(error: Exception, shape: TypeShape) -> Misfit:
-    """Translate what a library or a validator has raised while it was reading `shape`."""
+    """Return a `Misfit` for an error that a library or a validator raised while reading `shape`."""
     if isinstance(error, Misfit):
         return error
     if isinstance(error, msgspec.ValidationError):
@@ -120,7 +120,7 @@ def _of_pydantic(error: Any, shape: TypeShape) -> Misfit:
     elif (code := first["type"]) in typing.get_args(ErrorType):
         problem = _phrase(_PYDANTIC, code) or f"{_INVALID} ({code})"
     else:
-        problem = _INVALID  # a validator has made up the code, perhaps from the content
+        problem = _INVALID  # a custom error code might quote the payload
     path = first["loc"][:-1] if problem == UNKNOWN_FIELD else first["loc"]
     return _located(Misfit(problem), shape, path, names_members=True)
 
@@ -132,10 +132,11 @@ def _phrase(phrases: dict[str, str], text: str) -> str | None:
 def _located(
     misfit: Misfit, shape: TypeShape, path: Iterable[object], *, names_members: bool
 ) -> Misfit:
-    """Set the misfit's field by following a library's error path through the shape. The names are
-    taken from the shape, not from the path.
+    """Set `misfit.field` from the `path` at which msgspec or pydantic has reported an error.
 
-    `names_members` says whether the path has an extra step for the member of each union.
+    The path may quote the payload, so the field names are taken from `shape` instead.
+    `names_members` says whether the path has an extra step at each union, which names the union's
+    member, as pydantic's paths do.
     """
     passed, here, steps = [], _alternatives(shape), iter(path)
     for step in steps:
@@ -162,8 +163,10 @@ def _alternatives(shape: TypeShape) -> list[TypeShape]:
 def _follow(
     shapes: list[TypeShape], step: object
 ) -> tuple[TypeShape, str | None, TypeShape | None] | None:
-    """Follow one step of an error path. Return the shape that has this step, the field's name if
-    that shape is a class, and the shape of the part reached. Return None if no shape has the step.
+    """Follow one step of an error's path, such as a field name or an index, into one of `shapes`.
+
+    Return the first shape that has this step, the field's name if that shape is a class, and the
+    shape that the step leads to. Return None if no shape has the step.
     """
     for shape in shapes if step is not None else ():
         if shape.kind in (Kind.ITEMS, Kind.MAPPING):

@@ -1,7 +1,8 @@
-"""Lets pydantic read a part, and closes the two gaps in its validation.
+"""Reads JSON with pydantic, and closes two gaps in pydantic's validation.
 
 The gaps are that pydantic accepts some types that no JSON can fit, and that it takes the first
-class of a union that fits. Importing pydantic is slow, so only the functions that need it do so.
+class of a union that fits. Importing pydantic is slow, so it is imported inside the functions that
+need it.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ _TRANSPARENT: Final = (
     *("definitions", "model", "model-fields", "model-field", "function-after", "list"),
     *("dataclass", "dataclass-args", "dataclass-field"),
 )
-"""The schema types that pass their input unchanged to their inner schemas, so that `_needs_object`
-must look inside.
+"""The kinds of pydantic schema that pass their input unchanged to their inner schemas.
+`_needs_object` looks inside these schemas for a type that no JSON can fit.
 """
 
 
@@ -72,8 +73,10 @@ def adapter_for(annotation: Any) -> TypeAdapter[Any]:
 
 
 def checker(metadata: tuple[Any, ...]) -> Callable[[Any], Any] | None:
-    """Return a function that applies this `Annotated` metadata to a decoded value, or None if the
-    metadata needs the JSON itself.
+    """Return a function that checks a decoded value against pydantic's `Annotated` metadata.
+
+    Return None if the metadata can't be applied after decoding, so that pydantic must read the JSON
+    itself.
     """
     import annotated_types
     import pydantic
@@ -98,7 +101,7 @@ def checker(metadata: tuple[Any, ...]) -> Callable[[Any], Any] | None:
 
 
 def is_text(shape: TypeShape) -> bool:
-    """Return whether this type of pydantic is a kind of text, as `EmailStr` and `AnyUrl` are."""
+    """Return whether pydantic writes this type as a JSON string, like `EmailStr` and `AnyUrl`."""
     import pydantic
 
     try:
@@ -108,8 +111,9 @@ def is_text(shape: TypeShape) -> bool:
 
 
 def _without_field_options(shape: TypeShape) -> Any:
-    """Return the annotation without aliases and defaults. pydantic warns if it finds those outside
-    of a class.
+    """Return the annotation without the aliases and defaults of pydantic's `Field`.
+
+    pydantic warns if it finds an alias or a default outside of a class.
     """
     if not shape.metadata or _discriminators(shape.metadata):
         return shape.annotation
@@ -133,8 +137,9 @@ def _needs_object(schema: Any) -> bool:
 
 
 class _UnionGuard:
-    """Checks that each union in the JSON that pydantic has read is unambiguous, by the rule of
-    `unions`.
+    """Checks JSON that pydantic has accepted for parts that fit several classes of a union.
+
+    pydantic would silently choose one class. This check applies the rule of the module `unions`.
     """
 
     def __init__(self, root: TypeShape) -> None:
@@ -161,7 +166,7 @@ class _UnionGuard:
         except Ambiguous:
             raise
         except ValueError:
-            pass  # a validator has reshaped this JSON, so we can't follow it
+            pass  # the JSON's structure doesn't match the type, as when a validator converts it
 
     def _parts(
         self, shape: TypeShape, data: bytes, choices: Choices
@@ -191,8 +196,8 @@ class _UnionGuard:
 def _member_validator(member: TypeShape) -> Callable[[bytes], Any]:
     import pydantic
 
-    # pydantic applies no adapter's settings to a class itself, so we wrap the member in a tuple,
-    # which takes them.
+    # pydantic refuses a `config` for the adapter of a model or a dataclass, but accepts one for a
+    # tuple. So wrap the member in a tuple.
     config = pydantic.ConfigDict(arbitrary_types_allowed=True)
     adapter = pydantic.TypeAdapter(tuple[member.annotation], config=config)  # type: ignore[name-defined]
     return enum_literals.json_validator(adapter)

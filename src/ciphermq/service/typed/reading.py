@@ -1,8 +1,8 @@
-"""Makes the function that reads JSON as a shape. Each part is read by the library that wrote it.
+"""Builds the function that reads JSON as a given type, each part with the library that wrote it.
 
-The libraries spell values differently: bytes are base64 for msgspec and text for pydantic. So
-pydantic reads its own classes and types, and msgspec reads whatever it can read whole. A type that
-mixes the two is split here, read part by part, and put together again.
+The two libraries, msgspec and pydantic, write some values differently: bytes are base64 for msgspec
+and text for pydantic. So pydantic reads its own classes and types, and msgspec reads whatever it
+can read whole. A type that mixes the two is split here, read part by part, and put together again.
 
 Releases up to 2.0.0b3 let pydantic read the whole of some annotations, and pydantic accepts `"1"`
 as the number 1. Stored messages rely on that. So for those annotations, a value that msgspec
@@ -41,16 +41,20 @@ def reader_for(shape: TypeShape) -> Callable[[bytes], Any]:
 
 @lru_cache(maxsize=4096)
 def part_reader(record: TypeShape, part: TypeShape, *, is_lax: bool) -> Callable[[bytes], Any]:
-    """Return a reader like `reader_for`, for a part of one of `record`'s fields. The reader doesn't
-    run the class's hooks.
+    """Return a function that reads JSON as `part`, a type within a field of the class `record`.
+
+    Unlike `reader_for(record)`, the function doesn't run that class's hooks, such as
+    `__post_init__`.
     """
     read = _Readers(record).of(part, is_lax=is_lax)
     return lambda data: read(data, Choices(data))
 
 
 def reads_laxly(shape: TypeShape) -> bool:
-    """Return whether the shape gets a second, lax reading: it uses pydantic, or has a union of
-    dataclasses.
+    """Return whether JSON that doesn't strictly fit this type is read again with pydantic's rules.
+
+    Those rules are lax: they accept `"1"` as the number 1. They apply if the type uses pydantic, or
+    has a union of dataclasses.
     """
     unions = (each.members for each in shape.walk() if each.kind is Kind.UNION)
     return uses_pydantic(shape) or any(
@@ -64,7 +68,7 @@ def uses_pydantic(shape: TypeShape) -> bool:
 
 
 class _Readers:
-    """Builds and caches the readers for all shapes of one annotation."""
+    """Builds and caches a function that reads JSON for each type within one annotation."""
 
     def __init__(self, root: TypeShape) -> None:
         fields = [part for each in root.walk() if each.kind is Kind.RECORD for part in each.parts]
@@ -74,7 +78,7 @@ class _Readers:
     def of(self, shape: TypeShape, *, is_lax: bool = False) -> _Read:
         """Return the reader for `shape`. With `is_lax`, the reader accepts `"1"` for 1."""
         if shape.kind is Kind.RECORD and issubclass(shape.cls, msgspec.Struct):
-            is_lax = False  # no release has let pydantic read a struct
+            is_lax = False  # every release has read a `msgspec.Struct` strictly
         elif shape.kind is Kind.RECORD and dataclasses.is_dataclass(shape.cls):
             is_lax = is_lax or reads_laxly(shape)
         key = (shape, is_lax)
@@ -88,9 +92,9 @@ class _Readers:
             except Misfit:
                 raise
             except Exception as error:  # noqa: BLE001 - a validator may raise anything
-                raise misfit_of(error, shape)  # noqa: B904 - it has its cause
+                raise misfit_of(error, shape)  # noqa: B904 - `misfit_of` sets `__cause__`
 
-        self._made[key] = read  # register it first, since a shape may contain itself
+        self._made[key] = read  # cache the reader before building it: types may be recursive
         made = self._make(shape, is_lax)
         return read
 
@@ -130,7 +134,8 @@ class _Readers:
             checks.append(_limit_check(shape.bare, limits))
         if not any(map(_is_of_pydantic, shape.metadata)):
             return _then(self.of(shape.parts[0], is_lax=is_lax), *checks)
-        # pydantic can read what msgspec has written, as long as no class and no bytes are inside.
+        # msgspec has written this value. pydantic can read that JSON, unless the value contains a
+        # class with fields or bytes, which the two libraries write differently.
         is_simple = not any(it.kind is Kind.RECORD or it.cls in BINARY for it in shape.walk())
         if is_simple or (check := pydantic_parts.checker(shape.metadata)) is None:
             _check_no_base64(shape)
@@ -140,7 +145,8 @@ class _Readers:
     def _union(self, shape: TypeShape, is_lax: bool) -> _Read:
         members = _own_members(shape)
         (union := UnionMembers(members, is_field=shape in self._in_fields)).check_distinct()
-        # Try all members strictly first, and only then laxly.
+        # Try all of the union's members strictly first. Allow conversions such as "1" to 1 only if
+        # no member fits.
         ways = [
             {it: self.of(it, is_lax=each) for it in members} for each in sorted({False, is_lax})
         ]
@@ -167,8 +173,9 @@ class _Readers:
         return read
 
     def _mapping(self, shape: TypeShape, is_lax: bool) -> _Read:
-        # JSON's keys are text, and a library converts them only when they are the keys of an
-        # object. So we read the keys from an object that maps each key to its position.
+        # JSON's keys are text. The libraries convert text to the key type, such as `int`, only
+        # where it is the key of an object. So read the keys from an object that maps each key to
+        # its position.
         numbered = shape_of(GenericAlias(dict, (shape.parts[0].annotation, int)))
         read_keys = _msgspec_decoder(numbered) or pydantic_parts.reader(numbered)
         read_value = self.of(shape.parts[1], is_lax=is_lax)
@@ -219,8 +226,8 @@ def _msgspec_decoder(shape: TypeShape) -> Callable[[bytes], Any] | None:
         return None
     annotation = Any if shape.annotation is object else shape.annotation
     try:
-        # Building the schema raises for an unknown class now. A decoder would raise only at a
-        # message.
+        # Build the schema only to find out now whether msgspec knows every class in the type. A
+        # decoder would not raise for an unknown class until it reads a message.
         msgspec.json.schema(annotation)
         return msgspec.json.Decoder(annotation).decode
     except (TypeError, ValueError, NameError, RuntimeError):
@@ -307,8 +314,9 @@ def _own_members(union: TypeShape) -> list[TypeShape]:
 
 
 def _limit_check(shape: TypeShape, limits: list[msgspec.Meta]) -> Callable[[Any], Any]:
-    """Return a function that applies `msgspec.Meta` limits to a value that msgspec has not read
-    whole.
+    """Return a function that checks a decoded value against the constraints of `msgspec.Meta`.
+
+    msgspec checks them itself only if it reads the whole value, not if the value is read in parts.
     """
     is_container = shape.kind in (Kind.ITEMS, Kind.TUPLE, Kind.MAPPING)
     if not is_container and _msgspec_decoder(shape) is None:

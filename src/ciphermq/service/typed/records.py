@@ -1,5 +1,6 @@
-"""One view of classes with fields: dataclasses, msgspec, pydantic, attrs and typed tuples or dicts.
+"""One interface to all classes with fields, which this package calls records.
 
+These are dataclasses, named tuples, `TypedDict`s, and the classes of msgspec, pydantic and attrs.
 Importing pydantic is slow, so its objects are recognised by their attributes.
 """
 
@@ -45,7 +46,7 @@ def is_pydantic(cls: type) -> bool:
 
 
 def is_root_model(cls: object) -> bool:
-    """Return whether this is a `RootModel` of pydantic, whose JSON is that of its only field."""
+    """Return whether this is a pydantic `RootModel`, which is written as its only field's JSON."""
     return bool(getattr(cls, "__pydantic_root_model__", False))
 
 
@@ -72,7 +73,7 @@ def is_in_init(cls: type, name: str) -> bool:
 
 
 def is_incidental(cls: type, name: str) -> bool:
-    """Return whether a field is left out of both `__init__` and `==`, as a cache is."""
+    """Return whether a field is left out of both `__init__` and `==`, as a cached result is."""
     if (field := getattr(cls, "__dataclass_fields__", {}).get(name)) is not None:
         return not (field.init or field.compare)
     fields = getattr(cls, "__attrs_attrs__", ())
@@ -80,8 +81,9 @@ def is_incidental(cls: type, name: str) -> bool:
 
 
 def written_keys(cls: type) -> set[str | int]:
-    """Return the JSON keys that `send` writes beside a class's fields: a struct's tag, or computed
-    fields.
+    """Return the JSON keys that `send` writes in addition to the class's fields.
+
+    These are the tag of a msgspec struct, or the computed fields of a pydantic class.
     """
     if (tag := struct_tag(cls)) is not None:
         return {tag.paths[0][0]}
@@ -90,8 +92,10 @@ def written_keys(cls: type) -> set[str | int]:
 
 
 def is_written(cls: Any, name: str) -> bool:
-    """Return whether `send` writes the field. msgspec writes only what an instance holds, and a
-    dataclass's field with `init=False` and a default is held only by the class.
+    """Return whether `send` writes the field `name` of the class into the JSON.
+
+    msgspec writes only the attributes that an instance holds itself. A dataclass's field with
+    `init=False` and a default is an attribute of the class, so msgspec leaves it out.
     """
     if is_in_init(cls, name) or is_pydantic(cls) or "__slots__" in vars(cls):
         return True
@@ -99,8 +103,9 @@ def is_written(cls: Any, name: str) -> bool:
 
 
 def is_always_written(cls: Any, name: str) -> bool:
-    """Return whether the field is in the JSON of every value that the constructor makes. A msgspec
-    struct may omit fields.
+    """Return whether the field is certain to be in the JSON of every newly constructed instance.
+
+    The answer is False for a msgspec struct, because a struct may omit fields.
     """
     if is_pydantic(cls):
         info = pydantic_field_infos(cls)[name]
@@ -126,15 +131,13 @@ def pydantic_field_infos(cls: type) -> dict[str, Any]:
 
 
 def pydantic_config(cls: type) -> dict[str, Any]:
-    """Return the pydantic settings of a class of any kind."""
+    """Return the class's pydantic settings, which even a plain dataclass may have."""
     return dict(getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {}))
 
 
 @lru_cache(maxsize=1024)
 def field_names(cls: Any) -> tuple[str, ...]:
-    """Return the attributes that are a class's fields, even if their annotations can't be
-    evaluated.
-    """
+    """Return the names of a class's fields, even if their annotations can't be evaluated."""
     if dataclasses.is_dataclass(cls):
         return tuple(each.name for each in dataclasses.fields(cls))
     if hasattr(cls, "__attrs_attrs__"):
@@ -222,8 +225,8 @@ def _type_arguments(annotation: Any) -> dict[type, dict[Any, Any]]:
 def _field_types(annotation: Any) -> dict[str, Any]:
     cls = typing.get_origin(annotation) or annotation
     types = typing.get_type_hints(cls, include_extras=True)
-    # Base classes are visited after their subclass, so a base's type arguments decide an inherited
-    # field's type.
+    # Replace the type variables in each field's type. The loop visits a base class after its
+    # subclass, so an inherited field ends up with the type arguments that were given to the base.
     declared = dict(types)
     for owner, arguments in _type_arguments(annotation).items():
         if arguments:

@@ -48,7 +48,9 @@ _MAPPINGS: Final[dict[Any, type]] = {
 SCALARS: Final = frozenset(
     {str, int, bool, float, bytes, NoneType, Decimal, UUID, datetime, date, time, timedelta}
 )
-"""The usual classes without parts. A walk over a value skips them, to keep `send` quick."""
+"""The common classes that contain no other values. Code that visits everything inside a value skips
+instances of these classes, to keep `send` quick.
+"""
 
 BINARY: Final = (bytes, bytearray, memoryview)
 
@@ -57,7 +59,7 @@ _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 @dataclass(eq=False, repr=False)
 class TypeShape:
-    """An annotation and its parts. The shape of a recursive type contains itself at some depth."""
+    """A type annotation and the types nested in it. A recursive type's shapes form a cycle."""
 
     annotation: Any
     kind: Kind = Kind.VALUE
@@ -65,13 +67,13 @@ class TypeShape:
     """The class of the annotation's values, or None if there is no single class."""
     parts: list[TypeShape] = field(default_factory=list)
     fields: list[RecordField] = field(default_factory=list)
-    """The fields of a record, in the order of `parts`."""
+    """For a class with fields, its fields, in the same order as their types in `parts`."""
     metadata: tuple[Any, ...] = ()
-    """What `Annotated` adds."""
+    """The metadata of an `Annotated` type: all of its arguments but the first."""
 
     @cached_property
     def bare(self) -> TypeShape:
-        """The shape without its wrappers."""
+        """The type inside `Annotated`, `NewType`, `Final` or an alias, or else this shape."""
         return self.parts[0].bare if self.kind is Kind.WRAPPER else self
 
     @cached_property
@@ -95,8 +97,9 @@ class TypeShape:
 
     @cached_property
     def scalar_fields(self) -> Callable[[Any], object] | None:
-        """A fast getter for all fields of a record, or None unless each field is a scalar, a
-        `Literal` or an enum.
+        """A function that quickly gets the values of all fields of an instance of this class.
+
+        It is None unless each field is a scalar, a `Literal` or an enum.
         """
         leaves = [member.bare for part in self.parts for member in part.members]
         is_flat = all(
@@ -109,7 +112,7 @@ class TypeShape:
 
     @cached_property
     def name(self) -> str:
-        """The annotation in short, for errors and the log."""
+        """A short name for the annotation, for errors and the log."""
         if self.kind is Kind.UNION:
             return " | ".join(each.name for each in self.parts)
         if self.kind is Kind.WRAPPER and not _is_alias(self.annotation):
@@ -129,8 +132,10 @@ class TypeShape:
                 seen.update(new)
 
     def pair(self, data: bytes) -> Iterator[tuple[RecordField | None, TypeShape, bytes]]:
-        """Pair the parts of this JSON with their shapes. Yield (field or None, shape, JSON) for
-        each part whose type this shape knows.
+        """Split the JSON `data` into its fields or items, and yield (field, shape, JSON) for each.
+
+        The field is None unless the part is a named field. A part is skipped if this shape has no
+        type for it.
         """
         if self.kind is Kind.RECORD and records.is_root_model(self.cls):
             yield None, self.parts[0], data
@@ -148,8 +153,10 @@ class TypeShape:
 
 
 def shape_of(annotation: Any) -> TypeShape:
-    """Return the shape of an annotation. One that can't be evaluated becomes a `VALUE`, which
-    msgspec or pydantic may still accept or refuse.
+    """Return the shape of an annotation.
+
+    An annotation that can't be evaluated gets the kind `VALUE`, which has no parts. msgspec or
+    pydantic then decides whether to accept the annotation.
     """
     return _shape(annotation, [])
 
@@ -167,8 +174,10 @@ def evaluate(annotation: Any, names: dict[str, Any]) -> Any:
 
 
 def _shape(annotation: Any, named: list[TypeShape]) -> TypeShape:
-    """Build a shape. `named` has the records and aliases seen so far, so that recursive types
-    end.
+    """Build the shape of an annotation.
+
+    `named` holds the shapes of the classes and aliases seen so far. They are reused, so that a
+    recursive type doesn't cause endless recursion.
     """
     annotation = NoneType if annotation is None else annotation
     origin = typing.get_origin(annotation) or annotation

@@ -1,9 +1,13 @@
-"""Chooses the member of a union: by the tag, or else the only class that the JSON fits.
+"""Chooses which member of a union a piece of JSON is read as.
 
-A class doesn't fit if it would drop fields that another class accepts. A member without any class,
-such as `dict`, takes the JSON that no class fits. If that member is listed first, it also takes
-JSON from which every class would drop fields. Among classes that fit equally, the first is chosen
-if the JSON lacks, for each of the others, a field that `send` would have written.
+A tag is a `Literal` field, or the tag of a msgspec struct, that has a different value in each
+class. If the JSON has a tag, the tag decides. Otherwise exactly one class must fit the JSON.
+
+A class doesn't fit if it would drop fields that another class accepts. A member that contains no
+class with fields, such as `dict`, takes the JSON that no class fits. If that member is listed
+first, it also takes JSON from which every class would drop fields. When several classes fit
+equally, a class is ruled out if the JSON lacks a field that `send` would have written for it. The
+first class is chosen if that rules out all the others, but not the first class itself.
 """
 
 from __future__ import annotations
@@ -26,12 +30,14 @@ from ciphermq.service.typed.misfits import Ambiguous, Misfit
 from ciphermq.service.typed.shapes import Kind, TypeShape
 
 UNION_TRIAL_FACTOR: Final = 64  # limit
-"""The most that a service reads to choose among the members of unions without a tag, as a multiple
-of the payload's size.
+"""The most bytes that a service may read while it tries the members of unions without a tag, as a
+multiple of the payload's size.
 """
 
 _LEAST_SIZE: Final = 64 * 1024
-"""A payload smaller than this may be read as much as a payload of this size."""
+"""The smallest payload size, in bytes, that is multiplied by `UNION_TRIAL_FACTOR`. A smaller
+payload counts as this size, so that it may still have deeply nested unions.
+"""
 
 UNREAD: Final = object()
 
@@ -53,11 +59,10 @@ class Choices:
         self._allowance = UNION_TRIAL_FACTOR * max(len(payload), _LEAST_SIZE)
 
     def count(self, data: bytes) -> None:
-        """Charge one more reading of `data` to the payload's allowance, and raise if that is used
-        up.
+        """Count `data` as read, and raise `Ambiguous` if too much of the payload was reread.
 
-        Each enclosing union reads a part again, so a sender could otherwise make decoding very
-        slow.
+        Nested JSON is read again for each union around it. Without a limit, a sender could make
+        decoding very slow.
         """
         self._allowance -= len(data)
         if self._allowance < 0:
@@ -75,8 +80,10 @@ class UnionMembers:
     def __init__(
         self, members: list[TypeShape], *, is_read_by_pydantic: bool = False, is_field: bool = False
     ) -> None:
-        """Find the members' tag. `is_field` says that the union is in a class's field, so that
-        `send` has already checked which member arrives.
+        """Find the tag: the field with a different constant value in each of the union's classes.
+
+        `is_field` says that the union is the type of a class's field. In that case, `send` has
+        already checked that the value arrives as the member that was sent.
         """
         self._members = members
         self._is_field = is_field
@@ -88,8 +95,9 @@ class UnionMembers:
             self._tags = {}
 
     def check_distinct(self) -> None:
-        """Raise `TypeError` if the classes can't be told apart without a tag, so that the mistake
-        is found before any message arrives.
+        """Raise `TypeError` if the JSON would not show which of the union's classes was sent.
+
+        This finds the mistake before any message arrives.
         """
         named = [it for it in self._members if it.annotation is it.cls and _needs_tag(it)]
         if len(named) > 1 and not _common_tag(named)[1]:
@@ -100,7 +108,7 @@ class UnionMembers:
                 continue
             is_earlier = with_classes.index(one) < with_classes.index(other)
             if is_earlier and not _may_omit_fields(other) and not _always_fits(other, one, set()):
-                continue  # the additional fields of `other` tell them apart
+                continue  # `other` has more fields, which tell the two classes apart
             if one not in self._tags:
                 raise _indistinct([one, other], TAG_REMEDY)
             raise _indistinct(
@@ -112,19 +120,21 @@ class UnionMembers:
     def choose(
         self, data: bytes, reads: Sequence[Callable[[TypeShape], Any]], choices: Choices
     ) -> tuple[TypeShape, Any]:
-        """Return the member that this JSON is for, and its value, or `UNREAD` if the caller must
-        still read it. Raises `Misfit`.
+        """Return the union's member that this JSON is meant for, and the decoded value.
 
-        Each function in `reads` tries to read a member. A later function is used only if no member
-        fits with the one before.
+        The value is `UNREAD` if the caller must still decode it. Raises `Misfit` if no member fits,
+        or if the choice is ambiguous.
+
+        Each function in `reads` decodes the JSON as a given member. A later function is used only
+        if no member fits with the previous function.
         """
         members, has_tag = self._by_tag(data)
         if len(members) == 1:
             return members[0], UNREAD
         choices.count(data)
         key, value = (self, hashlib.blake2b(data).digest()), UNREAD
-        # Cache only the choice, not the value. Equal parts would share a cached value, and a
-        # class's hook may change it.
+        # Cache only the chosen member, not the decoded value. Otherwise equal pieces of JSON would
+        # share one object, which a hook such as `__post_init__` may change.
         if key not in choices.made:
             try:
                 choices.made[key], value = self._by_trial(members, data, reads, has_tag)
@@ -173,8 +183,8 @@ class UnionMembers:
         first, *others = best = _best(values, data, self._is_field)
         if others and not _lacks_field(first, data):
             others = [each for each in others if not _lacks_field(each, data)]
-        # Several members may fit if they give the same value, as an empty list does for a list of
-        # any class.
+        # It does no harm that several members fit if all of them give the same value. For example,
+        # `[]` is the same value as a `list[A]` and as a `list[B]`.
         if any(difference(values[first], values[each], first) is not None for each in others):
             problem = f"fits {' and '.join(each.name for each in best)}"
             raise Ambiguous(f"{problem}, and has no `{self._tag_name}`" if self._tags else problem)
@@ -203,21 +213,22 @@ def _best(values: dict[TypeShape, Any], data: bytes, is_field: bool) -> list[Typ
     if len(values) == 1:
         return list(values)
     if dropped := {each: set(_dropped(each, data)) for each in values if each.has_record}:
-        # In a class's field, a `dict` that is listed first always wins, as it does in a pydantic
-        # model.
+        # A member such as `dict` that is listed first wins if every class would drop fields. In a
+        # class's field, it always wins, as it does in a pydantic model.
         if (first := next(iter(values))) not in dropped and (is_field or all(dropped.values())):
             return [first]
         return [it for it in dropped if not any(other < dropped[it] for other in dropped.values())]
     if documents.split(data) is not None:
         return list(values)
-    # As in pydantic, text goes to the first member that can read it, and another scalar to a member
-    # of its exact type: 1 prefers `int`.
+    # The JSON is a scalar, so choose as pydantic does. Text goes to the first member that can read
+    # it. Any other scalar prefers a member of its exact type: 1 is read as `int` rather than
+    # `float`.
     exact = [each for each in values if type(values[each]) is type(json.loads(data)) is not str]
     return (exact or list(values))[:1]
 
 
 def _dropped(shape: TypeShape, data: bytes, place: Path = ()) -> Iterator[Path]:
-    """Return the fields of this JSON that the shape has no use for."""
+    """Yield the path of each field in this JSON that would be dropped by reading it as `shape`."""
     members = [each.bare for each in shape.members if each.has_record]
     if len(members) != 1:
         return
@@ -297,8 +308,10 @@ def _always_fits(
 
 
 def _common_tag(classes: list[TypeShape]) -> tuple[str, dict[TypeShape, _Tag]]:
-    """Return the name of the first `Literal` field that all these classes have with distinct
-    values, and each class's tag. Both are empty if there is no such field.
+    """Find the first `Literal` field that all these classes have, with different values in each.
+
+    Return the field's name, and each class's values and JSON paths for that field. The name and the
+    dict are empty if there is no such field.
     """
     literals = {each: dict(_literal_fields(each.bare)) for each in classes}
     for name in literals[classes[0]]:

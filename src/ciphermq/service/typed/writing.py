@@ -20,8 +20,9 @@ _COLLECTIONS: Final = (list, tuple, set, frozenset)
 
 
 def write(value: Any) -> bytes:
-    """Return a value's JSON. Raises `TypeError`, `ValueError` or `RecursionError` if it has
-    none.
+    """Return a value's JSON.
+
+    Raises `TypeError`, `ValueError` or `RecursionError` if the value can't be written as JSON.
     """
     if class_shape(value.__class__).is_pydantic_class:
         return _with_computed_fields(value, _by_pydantic(value))
@@ -29,7 +30,7 @@ def write(value: Any) -> bytes:
 
 
 def write_part(value: Any) -> bytes:
-    """Return the JSON of a value that is nested in something that msgspec writes."""
+    """Return the JSON that a value gets when it is inside a list, a dict or a plain dataclass."""
     return _ENCODER.encode(_prepared(value))
 
 
@@ -43,7 +44,7 @@ def parts_of(value: Any) -> Iterable[Any]:
 
 
 def _by_pydantic(value: Any, *, round_trip: bool = True) -> bytes:
-    # Turn off pydantic's warnings, because they quote values.
+    # Turn off pydantic's warnings, because they would quote the payload's values.
     to_json = value.__pydantic_serializer__.to_json
     return bytes(to_json(value, by_alias=True, round_trip=round_trip, warnings=False))
 
@@ -64,8 +65,10 @@ _ENCODER: Final = msgspec.json.Encoder(enc_hook=_write_model)
 
 
 def _prepared(value: Any) -> Any:
-    """Return the value with each pydantic dataclass replaced by its JSON. msgspec calls no hook for
-    dataclasses, and would write them itself.
+    """Return the value with each pydantic dataclass in it replaced by that object's JSON.
+
+    msgspec calls no encoding hook for dataclasses, so it would otherwise write them like plain
+    dataclasses.
     """
     if class_shape(value.__class__).is_pydantic_class:
         return msgspec.Raw(_write_dataclass(value)) if _is_dataclass(value) else value
@@ -112,8 +115,10 @@ def _is_read_back(value: Any, data: bytes) -> bool:
 
 
 def _with_computed_fields(value: Any, data: bytes) -> bytes:
-    """Return `data` with pydantic's computed fields added, for receivers that use other classes.
-    Leave them out if the value would no longer read back.
+    """Return `data`, the value's JSON, with pydantic's computed fields added.
+
+    A receiver that uses a different class may need those fields. They are left out if the value's
+    own class could then no longer read the same value back.
     """
     try:
         complete = _by_pydantic(value, round_trip=False)
@@ -124,8 +129,9 @@ def _with_computed_fields(value: Any, data: bytes) -> bytes:
 
 
 def _merge(value: Any, data: bytes, complete: bytes, *, ignores_extra: bool) -> bytes:
-    """Return `data` with the computed fields from `complete` added, in each class that ignores
-    extra fields.
+    """Return the JSON `data`, with the computed fields copied from the JSON `complete`.
+
+    A computed field is copied only if its class ignores extra fields when it reads JSON.
     """
     if data == complete:
         return data
@@ -151,7 +157,7 @@ def _merge(value: Any, data: bytes, complete: bytes, *, ignores_extra: bool) -> 
 
 
 def _by_key(value: Any, keys: Iterable[str]) -> dict[str, Any]:
-    """Return the parts of a value by their keys in JSON."""
+    """Return the items or field values of `value`, each under the key that it has in JSON."""
     if isinstance(value, Mapping):
         return dict(zip(keys, value.values(), strict=False))
     found = dict(zip(records.field_names(value.__class__), parts_of(value), strict=False))
