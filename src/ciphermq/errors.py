@@ -6,16 +6,16 @@
     ├── UsageError                     a mistake of the caller: correct the call
     │   ├── LocalProtocolError         this side tried to send what the protocol forbids
     │   └── NotInstalled               a needed package or extension is missing
-    ├── ConfigError                    a setting: names file, key, value and what is allowed
-    ├── KeyServiceFailed               the command for a secret failed; it may work later
-    ├── IdentityError                  certificates and private keys on this machine
+    ├── ConfigError                    a setting is wrong; the message says what is allowed
+    ├── KeyServiceFailed               the command that fetches a secret failed; retry later
+    ├── IdentityError                  a certificate or private key on this machine is unusable
     │   ├── IdentityNotFound
     │   ├── IdentityNotWritten         a full or read-only disk; also an OSError
     │   ├── PassphraseError
     │   │   └── SecretDamaged          an encrypted secret that no passphrase opens
     │   ├── CertificateError           expired, not yet valid, wrong usage, wrong name
-    │   ├── AuthorityError             the CA's own directory
-    │   └── TokenError                 a hardware token: waiting doesn't help
+    │   ├── AuthorityError             the CA's directory is missing or damaged
+    │   └── TokenError                 a hardware token refuses, and waiting doesn't help
     │       ├── PinError               missing, wrong or locked; not tried again automatically
     │       └── TokenKeyUnclear        the token has no key of that id, or several
     ├── BatchError                     a fault of the batch, which becomes a dead letter
@@ -23,11 +23,11 @@
     │   │   ├── UnsupportedVersion
     │   │   └── UnsupportedSuite
     │   ├── BatchTooLarge
-    │   ├── UntrustedSender            its chain doesn't lead to our CA
+    │   ├── UntrustedSender            the sender's certificate doesn't lead to our CA
     │   │   ├── SenderCertificateNotValid   not valid when the batch was made
     │   │   ├── SenderMayNotSign       its certificate has no signing usage
     │   │   └── SenderRevoked
-    │   ├── SenderMismatch             header and certificate have different names
+    │   ├── SenderMismatch             header and certificate name different senders
     │   ├── NotForThisReceiver
     │   ├── UnknownKey                 names a key that this receiver never had
     │   ├── BatchTooOld
@@ -38,22 +38,22 @@
     │   ├── CommitmentMismatch         the header commits to another session key
     │   ├── BodyRefused                the body can't be decrypted
     │   ├── PayloadIncomplete          a chunk is missing, or doesn't match the manifest
-    │   ├── OnexNotEnabled             a 1.x message; this identity accepts none
-    │   ├── NotSealed                  from RabbitMQ, in the clear, and the queue takes none
-    │   ├── RuleNotTaken               from RabbitMQ, sealed under a rule that the queue lacks
-    │   ├── SenderNotAllowed           by a client that the receiver doesn't accept
+    │   ├── OnexNotEnabled             a 1.x message, which this identity doesn't accept
+    │   ├── NotSealed                  a RabbitMQ message is not encrypted, but must be
+    │   ├── RuleNotTaken               a RabbitMQ message was sealed under the wrong rule
+    │   ├── SenderNotAllowed           sent by a client that the receiver doesn't accept
     │   ├── RouteNotAllowed            signed for a route that the receiver doesn't accept
-    │   ├── MessageMoved               from RabbitMQ, by another exchange or routing key
-    │   └── DuplicateConflict          two contents with one batch id
-    ├── ReceiverFault                  a fault of the receiver, which stops; the queue stays
+    │   ├── MessageMoved               a RabbitMQ message came by a route that wasn't signed
+    │   └── DuplicateConflict          two different batches have the same id
+    ├── ReceiverFault                  a fault of the receiver; the messages stay queued
     │   ├── ClockWrong
     │   ├── RevocationListStale
     │   ├── KeyMissing
-    │   ├── TokenAway                  removed or silent: operations wait until it is back
-    │   ├── AlgorithmNotApproved       FIPS 140 mode excludes it
+    │   ├── TokenAway                  a hardware token is removed, or doesn't answer
+    │   ├── AlgorithmNotApproved       FIPS 140 mode excludes the algorithm
     │   ├── InboxError
     │   └── Requeue                    a handler raises it when it can't work at the moment
-    │       └── PartlyDone             the Inbox has the effects of some of these messages
+    │       └── PartlyDone             some of a transaction's messages are handled already
     ├── KeyRecordError                 a receiver's public key can't be trusted
     │   ├── UnknownReceiver
     │   ├── KeyRecordMalformed
@@ -63,14 +63,14 @@
     │   ├── KeyRecordNotYetValid
     │   ├── KeyRecordRolledBack        older than one already seen
     │   ├── KeyRecordRevoked
-    │   ├── CertificateKeyChanged      until `ciphermq keys trust`
+    │   ├── CertificateKeyChanged      refused until a person runs `ciphermq keys trust`
     │   ├── KeyNotPinned               a 1.x key that no person has confirmed
     │   └── PinnedKeyChanged           a 1.x key other than the confirmed one
     ├── RemoteProtocolError            the peer sent what the protocol forbids
     │   ├── FrameTooLarge
     │   ├── UnknownFrame
     │   ├── MalformedFrame
-    │   └── AmqpFault                  an AMQP 0.9.1 peer's; has the reply code for the Close
+    │   └── AmqpFault                  an AMQP 0.9.1 peer broke the protocol
     │       └── NotAmqp                another protocol, or another version
     ├── TransportError                 the connection failed
     │   ├── ConnectFailed              refused, unreachable
@@ -91,45 +91,46 @@
     │   ├── ResourceLimit
     │   ├── BadRequest
     │   ├── Superseded                 a newer consumer of that name replaced this one
-    │   ├── NoConsumer                 nobody consumes, and the request is not to be stored
-    │   ├── MessageDropped             a request that is not stored was nacked, or has expired
+    │   ├── NoConsumer                 nobody consumes the queue of a non-durable request
+    │   ├── MessageDropped             a non-durable request was nacked, or has expired
     │   ├── Unavailable                the broker is stopping, or its journal has failed
     │   └── InternalError
-    ├── JournalError                   the broker's journal
+    ├── JournalError                   the broker's journal can't be used
     │   ├── JournalDamaged             names file, offset and the command for repair
     │   ├── JournalInUse               another broker has it open
     │   ├── JournalFailed              a write or sync failed: the broker stops
     │   ├── JournalFull                no space left on the device
     │   ├── PayloadDamaged             one payload fails its checksum
-    │   └── SegmentDropped             compaction moved the payload: look its place up again
-    ├── CatalogError                   public keys and metadata
-    ├── ClusterError                   RabbitMQ, when the queues are there: an address, a log-in
+    │   └── SegmentDropped             compaction moved the payload: look it up again
+    ├── CatalogError                   the broker's database of keys and metadata failed
+    ├── ClusterError                   the RabbitMQ cluster with the queues can't be used
     ├── AuditError                     an audit trail that can't be read
-    ├── StoreError                     Inbox and Outbox files on a client's machine
+    ├── StoreError                     a client's Outbox or trust file can't be used
     │   ├── OutboxFull                 too many messages lack a receipt; says why
     │   └── StoreNotWritten            a full or read-only disk; also an OSError
-    ├── RowForged                      an Outbox's row was changed in its database: not sent
+    ├── RowForged                      an Outbox's row was tampered with, and is not sent
     ├── NoReceipt                      an Outbox has used up a message's attempts
-    ├── ReceiptInvalid                 malformed, forged, or not its signer's to give
-    ├── TableError                     a hash table in a mapped file
+    ├── ReceiptInvalid                 malformed, forged, or signed by the wrong client
+    ├── TableError                     a hash table in a mapped file can't be used
     │   ├── TableFull                  no slot for another key: make a larger one
     │   ├── TableInUse                 another process writes to it
-    │   └── TableRefused               not as its writer left it: rebuild it
-    ├── ProxyError                     the AMQP proxy
+    │   └── TableRefused               not closed cleanly, or changed since: rebuild it
+    ├── ProxyError                     the AMQP proxy could not do something
     │   ├── SessionRefused             the proxy refuses or ends a client's session
-    │   ├── NoPublishRule              it says who can open a message, which is not sent without it
+    │   ├── NoPublishRule              no rule says for whom to encrypt a message
     │   ├── BadProxyHeader             the required PROXY header is missing or wrong
-    │   ├── ListenFailed               a port: in use, not permitted, no such address
+    │   ├── ListenFailed               a port is in use or forbidden, or the address is wrong
     │   ├── ChannelLost                another process of the proxy has ended
     │   ├── HandoverFailed             this process could not replace the running proxy
     │   └── MoveError                  a step of a virtual host's move was refused
     │       ├── MoveRefused            before anything was changed
     │       └── MoveStopped            before it was complete: run it again, or undo it
-    ├── AlreadyDone                    the Inbox has the message's effect: skip it
+    ├── AlreadyDone                    another receiver has handled the message: skip it
     └── Unfinished                     a command or process ended before everything was done
 
-A message says what happened, to what, and what to do. `code` is the stable, machine-readable
-name: it is on the wire for `Refused`, in dead letters for `BatchError`, in ``--json`` for all.
+A message says what happened, to what, and what to do. Each error also has a `code`, its stable,
+machine-readable name. The broker sends the code of a `Refused`, a dead letter stores the code of a
+`BatchError`, and commands print the code of any error with ``--json``.
 """
 
 from __future__ import annotations
@@ -166,8 +167,7 @@ class LocalProtocolError(UsageError):
 
 
 class NotInstalled(UsageError, ImportError):
-    """The requested feature needs a package or an extension that is not installed; the message
-    names it."""
+    """A feature needs a package or an extension that is not installed. The message names it."""
 
 
 class ConfigError(CipherMQError):
@@ -198,8 +198,7 @@ class PassphraseError(IdentityError):
 
 
 class SecretDamaged(PassphraseError):
-    """An encrypted secret is damaged, or of a version that this program doesn't know: no passphrase
-    opens it."""
+    """No passphrase can decrypt a stored secret, because it is damaged or has an unknown format."""
 
 
 class CertificateError(IdentityError):
@@ -219,10 +218,10 @@ class PinError(TokenError):
 
 
 class TokenKeyUnclear(TokenError):
-    """The token has no key of that id, or several. The message lists its keys."""
+    """A hardware token has no key with the requested id, or several. The message lists its keys."""
 
 
-# --- faults of a batch: to the dead letters ----------------------------------------------------
+# --- faults of a batch, which becomes a dead letter --------------------------------------------
 
 
 class BatchError(CipherMQError):
@@ -274,7 +273,7 @@ class UnknownKey(BatchError):
 
 
 class BatchTooOld(BatchError):
-    """The batch is older than the ids that this Inbox keeps, so it may be a duplicate."""
+    """The batch is too old for the receiver to tell whether it is a duplicate or a replay."""
 
 
 class BatchExpired(BatchError):
@@ -290,11 +289,11 @@ class BadSignature(BatchError):
 
 
 class WrapRefused(BatchError):
-    """The session key can't be decrypted with the key that the batch names."""
+    """The batch's session key can't be decrypted with the receiver's key that the batch names."""
 
 
 class CommitmentMismatch(BatchError):
-    """The decrypted session key is not the one that the header commits to."""
+    """The session key that this receiver decrypted is not the key that the batch is sealed with."""
 
 
 class BodyRefused(BatchError):
@@ -302,23 +301,24 @@ class BodyRefused(BatchError):
 
 
 class PayloadIncomplete(BatchError):
-    """A large payload's chunks are missing, or are not what its manifest says."""
+    """A large payload is sent in chunks, and some are missing or don't match the signed hash."""
 
     code = "payload-incomplete"
 
 
 class OnexNotEnabled(BatchError):
-    """The message is from CipherMQ 1.x, whose senders can't be verified, and this identity accepts
-    no such messages.
+    """The message is from CipherMQ 1.x, and this identity doesn't accept such messages.
+
+    The sender of a 1.x message can't be verified.
     """
 
 
 class NotSealed(BatchError):
-    """A message from RabbitMQ is not sealed, but the queue's rule requires a seal."""
+    """A message from RabbitMQ is not encrypted, but its queue accepts only encrypted messages."""
 
 
 class RuleNotTaken(BatchError):
-    """A message from RabbitMQ was sealed under a rule whose messages the queue does not take."""
+    """A message from RabbitMQ was encrypted under a sealing rule that its queue doesn't accept."""
 
 
 class SenderNotAllowed(BatchError):
@@ -326,18 +326,18 @@ class SenderNotAllowed(BatchError):
 
 
 class RouteNotAllowed(BatchError):
-    """The batch was signed for a queue or an exchange that is not among the receiver's routes."""
+    """The sender addressed the batch to a queue or an exchange that the receiver doesn't accept."""
 
 
 class MessageMoved(BatchError):
-    """A message from RabbitMQ has another exchange or routing key than its sender gave it."""
+    """A message from RabbitMQ came by an exchange, routing key or queue that wasn't signed."""
 
 
 class DuplicateConflict(BatchError):
     """Two batches have the same id but different contents."""
 
 
-# --- faults of the receiver: it stops ----------------------------------------------------------
+# --- faults of the receiver, which leave the messages in their queue ---------------------------
 
 
 class ReceiverFault(CipherMQError):
@@ -377,9 +377,10 @@ class Requeue(ReceiverFault):
 
 
 class PartlyDone(Requeue):
-    """Another receiver has already handled some of a transaction's messages, so the transaction's
-    block didn't run. Give each message its own transaction, or let the other messages be delivered
-    again.
+    """Another receiver has already handled some of the messages in a transaction.
+
+    The transaction's block therefore didn't run. Give each message its own transaction, or let the
+    remaining messages be delivered again.
     """
 
 
@@ -399,41 +400,42 @@ class KeyRecordMalformed(KeyRecordError):
 
 
 class KeyRecordForged(KeyRecordError):
-    """The record's signature or certificate chain is wrong."""
+    """The key record's signature or certificate chain is wrong."""
 
 
 class KeyRecordSwapped(KeyRecordError):
-    """The record is genuine, but belongs to another client than the requested one."""
+    """The key record is genuine, but it doesn't belong to the client whose key was requested."""
 
 
 class KeyRecordExpired(KeyRecordError):
-    """The record has expired."""
+    """The key record has expired."""
 
 
 class KeyRecordNotYetValid(KeyRecordError):
-    """The record is not valid yet."""
+    """The key record is not valid yet."""
 
 
 class KeyRecordRolledBack(KeyRecordError):
-    """The record is older than a version that this identity has already seen."""
+    """The key record is older than a version that this identity has already seen."""
 
 
 class KeyRecordRevoked(KeyRecordError):
-    """The certificate of the record's owner is on the CRL."""
+    """The certificate of the client that owns the key record is on the CRL."""
 
 
 class CertificateKeyChanged(KeyRecordError):
-    """The key in the owner's certificate differs from the one seen first. A person must decide
-    whether to trust it.
+    """A client's certificate has a different key from the one that this identity saw first.
+
+    A person must decide whether to trust the new key.
     """
 
 
 class KeyNotPinned(KeyRecordError):
-    """A key of CipherMQ 1.x that no person has confirmed. Such keys have no signature."""
+    """A CipherMQ 1.x key has no signature, so a person must confirm it, and nobody has."""
 
 
 class PinnedKeyChanged(KeyRecordError):
-    """A key of CipherMQ 1.x that is not the one that a person has confirmed."""
+    """A client's CipherMQ 1.x key differs from the key that a person has confirmed for it."""
 
 
 # --- the peer and the connection ----------------------------------------------------------------
@@ -458,7 +460,7 @@ class MalformedFrame(RemoteProtocolError):
 
 
 class AmqpFault(RemoteProtocolError):
-    """An AMQP 0.9.1 peer broke the protocol. `reply` is the reply code for its Close."""
+    """An AMQP 0.9.1 peer broke the protocol. `reply` is the code for closing its connection."""
 
     def __init__(self, reply: int, message: str) -> None:
         super().__init__(message)
@@ -466,7 +468,7 @@ class AmqpFault(RemoteProtocolError):
 
 
 class NotAmqp(AmqpFault):
-    """The peer doesn't speak AMQP 0.9.1. It gets our protocol header, and no Close."""
+    """The peer doesn't speak AMQP 0.9.1. It is sent our protocol header instead of a Close."""
 
 
 class TransportError(CipherMQError):
@@ -485,7 +487,7 @@ class TlsFailed(TransportError):
     """TLS was refused, timed out or met a damaged record; the message says which and why."""
 
     unfinished = False
-    """Whether the peer left during the handshake, as a peer does when it is stopped."""
+    """Whether the peer disconnected during the handshake, for example because it was stopped."""
 
     temporary = False
     """Whether a later connection may succeed without a change, as after a timeout."""
@@ -530,7 +532,7 @@ class PreconditionFailed(Refused):
 
 
 class Unroutable(Refused):
-    """No binding matches. The batch is returned and stored nowhere."""
+    """No binding of the exchange matches the routing key. The batch is not stored."""
 
 
 class QueueFull(Refused):
@@ -568,7 +570,7 @@ class NoConsumer(Refused):
 class MessageDropped(Refused):
     """A request with `durable=False` has expired, or its receiver didn't ack it.
 
-    It is not delivered again. The receiver may have begun to carry it out.
+    The request is not delivered again, but the receiver may have begun to carry it out.
     """
 
 
@@ -588,7 +590,10 @@ class JournalError(CipherMQError):
 
 
 class JournalDamaged(JournalError):
-    """The journal has bad bytes before good ones. The message names file, offset and command."""
+    """The journal is damaged before its end, so the damage is not just an interrupted write.
+
+    The message names the file, the offset and the command for repair.
+    """
 
 
 class JournalInUse(JournalError):
@@ -628,7 +633,7 @@ class AuditError(CipherMQError):
 
 
 class StoreError(CipherMQError):
-    """An Outbox, or a trust file on a client's machine, can't be read or written."""
+    """An Outbox, or the file with the keys that a client trusts, can't be read or written."""
 
     temporary: bool = False
     """Whether PostgreSQL is unavailable or busy, so that the same call may succeed later."""
@@ -639,15 +644,18 @@ class OutboxFull(StoreError):
 
 
 class StoreNotWritten(StoreError, OSError):
-    """The trust file or an Outbox's lock can't be written. `errno` has the cause."""
+    """A client's file of trusted keys or an Outbox's lock can't be written. `errno` says why."""
 
 
 class RowForged(CipherMQError):
-    """A row of an encrypted Outbox doesn't verify. It is moved to `failed`, and never signed."""
+    """A row of an encrypted Outbox was changed in the database.
+
+    Its messages are not signed or sent, and are moved to the Outbox's failed messages.
+    """
 
 
 class NoReceipt(CipherMQError):
-    """A message got no receipt after any of its attempts. It is moved to `failed`."""
+    """An Outbox has sent a message as often as allowed and got no receipt, so the message fails."""
 
 
 class ReceiptInvalid(CipherMQError):
@@ -675,7 +683,7 @@ class ProxyError(CipherMQError):
 
 
 class SessionRefused(ProxyError):
-    """The proxy refuses or ends a client's session with Close(`reply`, message).
+    """The proxy refuses or ends a client's session, with an AMQP Close of the code `reply`.
 
     `ending` says how the statistics count the session's end.
     """
@@ -689,7 +697,7 @@ class SessionRefused(ProxyError):
 
 
 class NoPublishRule(ProxyError):
-    """No rule says who can open a message, so the proxy does not send it."""
+    """No sealing rule says for whom to encrypt a message, so the proxy does not send it."""
 
 
 class BadProxyHeader(ProxyError):
@@ -697,7 +705,7 @@ class BadProxyHeader(ProxyError):
 
 
 class ListenFailed(ProxyError):
-    """A port can't be listened on: it is in use, not permitted, or the address isn't here."""
+    """Listening failed: the port is in use or forbidden, or this machine lacks the address."""
 
 
 class ChannelLost(ProxyError):
@@ -705,11 +713,11 @@ class ChannelLost(ProxyError):
 
 
 class HandoverFailed(ProxyError):
-    """This process could not replace the running proxy, which goes on."""
+    """This process could not take over from the running proxy, so that proxy keeps running."""
 
 
 class MoveError(ProxyError):
-    """A broker or the proxy refused a step of a virtual host's move."""
+    """A broker or the proxy refused a step in moving a virtual host to another broker."""
 
 
 class MoveRefused(MoveError):
@@ -717,11 +725,11 @@ class MoveRefused(MoveError):
 
 
 class MoveStopped(MoveError):
-    """A move ended before it was complete: run it again to go on, or with `--back` to undo it."""
+    """A virtual host's move stopped halfway: run it again to finish, or with `--back` to undo."""
 
 
 class AlreadyDone(CipherMQError):
-    """Another receiver has committed this message's effect. Skip the message: it is acked."""
+    """Another receiver has already handled this message and committed. Skip it: it is acked."""
 
 
 class Unfinished(CipherMQError):
