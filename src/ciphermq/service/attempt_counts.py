@@ -9,6 +9,9 @@ A further copy of a rejected message becomes a dead letter too, without a handle
 is never just deleted, because the first dead letter may have been purged, or lost in a restore.
 Each dead letter also gets a row of its own, so that the service recognises a redrive when that copy
 returns.
+
+The row also has the end of a pause that the handler's `backoff` has chosen. The broker's delay is
+not enough: it ends when the broker restarts, and it doesn't apply to the sender's copies.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Disposition, Settlement
 from ciphermq.protocol.retry_policy import Reject, RetryPolicy, backoff
+from ciphermq.service.backoff import HandlerBackoff
 
 SERVICE_HISTORY: Final = 30 * limits.DAY  # limit
 """How long a service remembers a message's failures and its rejection. A copy that arrives later is
@@ -61,6 +65,9 @@ class _Row(NamedTuple):
     last_copy: str = ""
     """The batch id of the copy that was last given to the handler, or that was rejected first."""
     at_ms: int = 0
+    """When the last call began or ended. After a failure of a handler with a `backoff`, when the
+    pause ends.
+    """
 
 
 class CrashIsolation:
@@ -95,14 +102,23 @@ class MessageHistory:
     needs a transaction of its own.
     """
 
-    def __init__(self, queue: str, message: Message, max_tries: int | None = None) -> None:
-        """Create the history. `max_tries` is the queue's current limit on attempts, if known."""
+    def __init__(
+        self,
+        queue: str,
+        message: Message,
+        max_tries: int | None = None,
+        backoff: HandlerBackoff | None = None,
+    ) -> None:
+        """Create the history. `max_tries` is the queue's current limit on attempts, if known.
+        `backoff` is the handler's, if it has one.
+        """
         origin = message.origin
         self._message = message
         self._key = f"{queue} {message.sender} {message.id} {origin.digest[:8].hex()}"
         self._copy = (origin.carrier or origin).batch_id.hex()
         self._dead_letter_key = f"{self._key} {self._copy}"
         self._policy = RetryPolicy(queue, max_tries or origin.max_tries)
+        self._backoff = backoff if backoff is not None and backoff.applies_to(message) else None
         self.earlier_failures = 0
         """How many calls for this message failed before the current one. `end` sets this."""
 
@@ -117,25 +133,36 @@ class MessageHistory:
         if (row := (yield from self._lock())) is None:
             return (yield from self._dead_letter(FURTHER_COPY))
         verdict = self._policy.after(row.unfinished, timed_out=True)
-        exhausted = isinstance(verdict, Reject)
-        is_other = row.last_copy not in ("", self._copy)
-        pause = backoff(row.failures + row.unfinished)
-        # Another copy's delivery, or one that follows an unfinished call, has not waited for a
-        # backoff.
-        if is_other or row.unfinished:
-            # The other copy's last call may still succeed, so a rejection also waits for that
-            # call's timeout.
-            longest = pause + (timeout if exhausted and is_other else 0)
-            left = longest - (now_ms() - row.at_ms) / 1000
-            if 0 < left <= longest:  # more than `longest` means that a clock is wrong
-                return settlements.release(min(left, pause))
+        is_exhausted = isinstance(verdict, Reject)
+        if self._backoff is None or is_exhausted:
+            delay = self._default_delay(row, timeout, is_exhausted=is_exhausted)
+        else:
+            delay = _chosen_delay(row, timeout, self._backoff)
+        if delay:
+            return settlements.release(delay)
         if isinstance(verdict, Reject):
             return (yield from self._reject(settlements.reject(verdict.reason)))
         is_suspect = row.unfinished >= max(self._policy.limit // 2, 1)
         if is_suspect and not isolation.admits(self._message, timeout):
-            return settlements.release(pause)
+            return settlements.release(backoff(row.failures + row.unfinished))
         yield from self._store(row._replace(unfinished=row.unfinished + 1))
         return None
+
+    def _default_delay(self, row: _Row, timeout: float, *, is_exhausted: bool) -> float:
+        """Return for how many seconds to release this delivery because of the default pause, or 0
+        if the delivery need not wait.
+        """
+        is_other = row.last_copy not in ("", self._copy)
+        # The broker has already delayed the copy whose call has failed.
+        if not (is_other or row.unfinished):
+            return 0
+        pause = backoff(row.failures + row.unfinished)
+        # The other copy's last call may still succeed, so a rejection also waits for that call's
+        # timeout.
+        longest = pause + (timeout if is_exhausted and is_other else 0)
+        left = longest - (now_ms() - row.at_ms) / 1000
+        # More than `longest` means that a clock is wrong.
+        return min(left, pause) if 0 < left <= longest else 0
 
     def end(self, requested: Settlement) -> Operation[Settlement]:
         """Record a call that has ended without a commit, and return how to settle the message."""
@@ -150,10 +177,15 @@ class MessageHistory:
         if requested.action is Disposition.RELEASE:
             yield from self._store(_Row(row.failures))
             return requested
-        if isinstance(verdict := self._policy.after(row.failures + 1, requested.delay), Reject):
+        failures = row.failures + 1
+        if isinstance(verdict := self._policy.after(failures, requested.delay), Reject):
             return (yield from self._reject(settlements.reject(verdict.reason)))
-        yield from self._store(_Row(row.failures + 1))
-        return settlements.release(verdict.delay)
+        if self._backoff is None:
+            yield from self._store(_Row(failures))
+            return settlements.release(verdict.delay)
+        pause = self._backoff.pause_after(failures) if requested.delay is None else requested.delay
+        yield from self._store(_Row(failures), pause)
+        return settlements.release(pause)
 
     def forget(self) -> Operation[None]:
         """Delete the row of a message that is done. From now on the Inbox filters its copies."""
@@ -196,14 +228,34 @@ class MessageHistory:
         )
         return rejection
 
-    def _store(self, row: _Row) -> Operation[None]:
+    def _store(self, row: _Row, pause: float = 0) -> Operation[None]:
         yield Sql(
             "UPDATE ciphermq_service_attempts SET failures = $2::int, unfinished = $3::int,"
             " rejected = $4::int, last_copy = $5::text, at_ms = $6::bigint"
             " WHERE message = $1::text",
             self._key,
-            *row._replace(last_copy=self._copy, at_ms=now_ms()),
+            *row._replace(last_copy=self._copy, at_ms=now_ms() + int(pause * 1000)),
         )
+
+
+def _chosen_delay(row: _Row, timeout: float, chosen: HandlerBackoff) -> float:
+    """Return for how many seconds to release a delivery because of the handler's `backoff`, or 0
+    if the delivery need not wait.
+    """
+    if not (row.failures or row.unfinished):
+        return 0
+    elapsed = (now_ms() - row.at_ms) / 1000
+    # A call that times out or ends with its process can't store a pause. So that pause is computed
+    # here, and counts from the call's start.
+    pause = chosen.pause_after(row.failures + row.unfinished) if row.unfinished else 0
+    left = pause - elapsed
+    if not 0 < left <= limits.MAX_REQUEUE_DELAY + limits.CLOCK_SKEW:  # or else a clock is wrong
+        return 0
+    # The call may still be running in another replica. If it succeeds there, this delivery should
+    # be acked soon, and not after hours.
+    if row.unfinished and elapsed < timeout:
+        return min(left, limits.NACK_BACKOFF_MAX)
+    return min(left, limits.MAX_REQUEUE_DELAY)
 
 
 def prune() -> Operation[None]:

@@ -10,10 +10,12 @@ from types import CoroutineType
 from typing import Any, Final
 
 from ciphermq._common import arguments, limits
+from ciphermq._common.quantities import Seconds
 from ciphermq.client.receiving.opening.acceptance import Acceptance
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.service import signatures
+from ciphermq.service.backoff import HandlerBackoff
 from ciphermq.service.typed.decoding import Decoder, decoder_for
 from ciphermq.service.typed.shapes import evaluate
 
@@ -53,6 +55,7 @@ class HandlerDefinition:
     batch: int
     key: Callable[[Any], Hashable] | None
     timeout: float
+    backoff: HandlerBackoff | None
     max_size: int
 
     @property
@@ -83,6 +86,7 @@ def define(
     batch: object,
     key: Callable[[Any], Hashable] | None,
     timeout: object,
+    backoff: Callable[[int], Seconds] | None,
     max_size: object,
 ) -> HandlerDefinition:
     """Check the arguments of `Service.handler`. Raises `UsageError`."""
@@ -118,6 +122,7 @@ def define(
         batch=together,
         key=key,
         timeout=seconds,
+        backoff=_backoff(backoff, name_of(function)),
         max_size=arguments.size("max_size", max_size, 1),
     )
     Acceptance.of(definition.routes, definition.senders, definition.max_size)
@@ -140,6 +145,19 @@ def _takes_message(function: Callable[..., Any]) -> bool:
     is_needed = third.default is third.empty and third.kind is third.POSITIONAL_OR_KEYWORD
     is_untyped = third.annotation in (third.empty, Any, "Any")
     return is_needed and (is_untyped or "Message" in str(third.annotation))
+
+
+def _backoff(function: Callable[[int], Seconds] | None, handler: str) -> HandlerBackoff | None:
+    if function is None:
+        return None
+    if (
+        not callable(typing.cast("object", function))
+        or is_async(function)
+        or not accepts(function, 1)
+    ):
+        expected = "a plain function of the number of failures, such as `lambda n: 60 * n`"
+        raise arguments.wrong("backoff", expected, function)
+    return HandlerBackoff(function, handler)
 
 
 def _queue(inbox: str, queue: object, group: object) -> str:

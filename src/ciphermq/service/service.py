@@ -133,6 +133,7 @@ class Service:
         batch: int = 1,
         key: Callable[[Any], Hashable] | None = None,
         timeout: Seconds = SERVICE_TIMEOUT,
+        backoff: Callable[[int], Seconds] | None = None,
         max_size: int = SERVICE_MAX_SIZE,
     ) -> Callable[[H], H]:
         """Make the decorated function the handler of a queue, by default of the service's inbox.
@@ -161,6 +162,10 @@ class Service:
                 handled in order, and only one replica consumes at a time.
             timeout: How long a call may take. A call that takes longer is rolled back, and counts
                 as failed.
+            backoff: A function that takes the number of a message's failures, from 1, and returns
+                how long to wait before the next attempt. The result is capped at a day. If the
+                function raises, or returns no duration of 0 or more, the default applies: a pause
+                that doubles from 1 to 60 seconds. Raise the sender's `Receipts.resend_after` too.
             max_size: The largest payload to accept, in bytes.
 
         Returns:
@@ -186,6 +191,7 @@ class Service:
                     batch=batch,
                     key=key,
                     timeout=timeout,
+                    backoff=backoff,
                     max_size=max_size,
                 )
                 if (first := self._handlers.setdefault(new.queue, new)) is not new:

@@ -414,7 +414,7 @@ class HandlerCaller(Settler):
             self._database.update_history(self._history(message).forget())
 
     def _history(self, message: Message, max_tries: int | None = None) -> MessageHistory:
-        return MessageHistory(self._handler.queue, message, max_tries)
+        return MessageHistory(self._handler.queue, message, max_tries, self._handler.backoff)
 
     def _unless_done(
         self,

@@ -34,6 +34,11 @@ SERVICE_KEYED_PREFETCH: Final = 1024  # limit
 one.
 """
 
+SERVICE_BACKOFF_PREFETCH: Final = 16_384  # limit
+"""The smallest prefetch of a service's handler with a key and a `backoff`. A key's messages wait in
+the worker while its first message pauses, and that pause can take hours.
+"""
+
 _ALL_HUNG: Final = 2
 """The service ends if the calls in all of a handler's slots have run for this many times their
 timeout.
@@ -206,14 +211,13 @@ class QueueWorker:
     ) -> Any:
         """Create the receiver and run it. For an async client, return the coroutine to await."""
         handler = self.handler
-        prefetch = max(SERVICE_PREFETCH, 2 * handler.batch) * self.concurrency
         # The receiver refuses an oversized message without a receipt. So it must accept anything
         # that an Outbox can send, and the call applies the handler's `max_size`.
         largest = max(handler.max_size, SERVICE_MAX_SIZE)
         receiver = self._receiver = client.receiver(
             handler.queue,
             inbox=inbox,
-            prefetch=prefetch if handler.key is None else max(prefetch, SERVICE_KEYED_PREFETCH),
+            prefetch=self._prefetch(),
             senders=handler.senders,
             routes=handler.routes,
             max_size=largest,
@@ -232,6 +236,14 @@ class QueueWorker:
         self._schedulers = [*filter(_has_hung_call, self._schedulers), scheduler]
         source = CallSource(inbox, QueueLimit(receiver.source.counts, loop))
         return receiver.run_calls(scheduler, partial(dispatch, source), passes_call=True)
+
+    def _prefetch(self) -> int:
+        handler = self.handler
+        prefetch = max(SERVICE_PREFETCH, 2 * handler.batch) * self.concurrency
+        if handler.key is None:
+            return prefetch
+        least = SERVICE_KEYED_PREFETCH if handler.backoff is None else SERVICE_BACKOFF_PREFETCH
+        return max(prefetch, least)
 
     def _count_gap(self, gap: MessageGap) -> None:
         self._metrics.count("missing_messages", self.handler.queue, amount=gap.count)

@@ -91,7 +91,8 @@ class InlineBroker:
         """Call these services' handlers from the test, until no message for them is due.
 
         A handler's exception is raised after its rollback. A message that has failed or was
-        requeued is delivered again by the next call.
+        requeued is delivered again by the next call. If its handler has a `backoff`, a failed
+        message is due only after that pause.
 
         Args:
             *services: The receivers.

@@ -190,6 +190,9 @@ class InlineDispatcher:
                 await service.call(handler.function, call.run, call.run_async, blocks=self._blocks)
             except Requeue:
                 return
+            except Exception:
+                self._count_failure(delivery)
+                raise
             finally:
                 copy.deliveries += 1
             settlement = call.settlement
@@ -198,10 +201,19 @@ class InlineDispatcher:
             copy.outcome = "rejected"
             why = ": ".join(filter(None, (settlement.reason, settlement.detail)))
             raise AssertionError(f"{about} is rejected: {why}") from call.invalid
+        if settlement.action is Disposition.NACK:
+            self._count_failure(delivery, settlement.delay)
         if settlement.delay:
             copy.due_ms = self._queues.now_ms() + round(settlement.delay * 1000)
         if settlement.action is Disposition.NACK:
             raise AssertionError(f"{about} is nacked")
+
+    def _count_failure(self, delivery: _InlineDelivery, delay: float | None = None) -> None:
+        """Count a failure, and apply the handler's `backoff` unless its nack has a `delay`."""
+        copy, backoff = delivery.copy, delivery.handler.backoff
+        copy.failures += 1
+        if backoff is not None and delay is None and copy.outcome is None:
+            copy.due_ms = self._queues.now_ms() + round(backoff.pause_after(copy.failures) * 1000)
 
     def _refusal(self, delivery: _InlineDelivery) -> Settlement | None:
         """Return the rejection that a real receiver would make before decrypting, or None."""

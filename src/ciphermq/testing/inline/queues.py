@@ -24,6 +24,7 @@ class QueuedCopy:
     def __init__(self, due_ms: int) -> None:
         self.due_ms = due_ms
         self.deliveries = 0
+        self.failures = 0
         self.outcome: Literal["done", "rejected", "failed"] | None = None
 
 
