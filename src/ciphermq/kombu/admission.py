@@ -24,8 +24,9 @@ from ciphermq.protocol.ids import DEAD_PREFIX, is_client_id
 
 _ANYBODY: Final = "*"
 _MAX_WARNINGS: Final = 100
-"""The most undeclared routes that one connection logs. A topic exchange can have any number of
-routing keys."""
+"""The maximum number of warnings that one connection logs about routes that the program has not
+declared. A limit is needed because a topic exchange can have any number of routing keys.
+"""
 
 _SENDER: Final = "sender-refused"
 _ROUTE: Final = "route-not-allowed"
@@ -61,10 +62,12 @@ class MessageAdmission:
         self._routes = routes
         self._queue = queue
         self._senders: Sequence[str] | None = settings.senders or (client, *settings.to)
-        """The names of the accepted senders, or None to accept every signed message that passes the
-        client's own check."""
-        # The client's own route check knows neither Kombu's names nor its bindings. So it is told
-        # to allow all routes, and `_is_route_allowed` checks them instead.
+        """The names of the accepted senders, or None if this class accepts any sender. It is None
+        if the setting `senders` has patterns, which the client matches itself.
+        """
+        # The CipherMQ client also checks routes, but it knows neither Kombu's queue names nor
+        # Kombu's bindings. So we tell the client to allow all routes, and check them in
+        # `_is_route_allowed`.
         self.client_options: dict[str, Any] = {
             "routes": ["queue:*", "exchange:*"],
             "max_size": settings.max_size,
@@ -80,8 +83,8 @@ class MessageAdmission:
     def fetch_options(self) -> dict[str, Any]:
         """The options to pass to `Client.fetch`.
 
-        They include the accepted senders, because `fetch` downloads a large payload before it
-        returns.
+        They also name the accepted senders. `fetch` downloads a large payload before it returns, so
+        it must refuse other senders itself.
         """
         if self._senders is None:
             return self.client_options
@@ -134,22 +137,25 @@ class MessageAdmission:
 
     def _is_route_allowed(self, message: Message, head: dict[str, Any]) -> bool:
         signed = (message.exchange, message.routing_key)
-        # 1. Accept any route in a dead-letter queue, and the empty route in this client's own
-        # inbox.
+        # 1. Accept any route if the message comes from a dead-letter queue. Also accept a message
+        # without exchange and routing key if it comes from the queue that is named after this
+        # client.
         if message.queue.startswith(DEAD_PREFIX) or (
             signed == ("", "") and message.queue == self._client
         ):
             return True
-        # 2. Require our prefix, or a broker could deliver a task of "staging" to a worker of
-        # "production". Then accept any route that this program has declared.
+        # 2. Require that the route begins with this application's prefix. Otherwise a broker could
+        # deliver a task for "staging" to a worker of "production". Then accept any route that this
+        # program has declared.
         route = without_prefix(signed, self._settings.prefix)
         if route is None:
             return False
         if self._is_declared(route):
             return True
-        # 3. A matching prefix can mislead: "shop" is also the start of "shop.eu", and the empty
-        # prefix matches everything. The Kombu properties have the route as the sender named it,
-        # without the sender's prefix, so require that it equals the route without our prefix.
+        # 3. A matching prefix doesn't prove that the message is for this application: "shop" is
+        # also the start of "shop.eu", and the empty prefix matches everything. The sender's Kombu
+        # properties repeat the route without the sender's own prefix. So require that they match
+        # what is left after removing our prefix.
         named = head["properties"].get("delivery_info") or {}
         if (named.get("exchange", route[0]), named.get("routing_key", route[1])) != route:
             return False
@@ -157,8 +163,8 @@ class MessageAdmission:
         # to another queue, unless it is a dead letter: an honest broker would not deliver it here.
         if self._settings.strict_routes or (not route[0] and message.dead is None):
             return False
-        # 5. Accept other routes with a warning. An operator, a producer or an earlier deployment
-        # may have created them.
+        # 5. Accept any other undeclared route, with a warning. An operator, a producer or an
+        # earlier deployment may have created its binding.
         self._warn_of(route)
         return True
 

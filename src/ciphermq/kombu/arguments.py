@@ -24,7 +24,9 @@ _STORAGE: Final = frozenset(
         *("x-queue-master-locator", "x-quorum-initial-group-size", "x-ha-policy"),
     }
 )
-"""Arguments that only affect how RabbitMQ stores a queue. A program doesn't notice them."""
+"""The queue arguments that only affect how RabbitMQ stores a queue. They are ignored without a
+warning, because a program can't tell the difference.
+"""
 
 _log = get_logger("client.kombu")
 
@@ -32,8 +34,10 @@ _log = get_logger("client.kombu")
 def queue_properties(
     queue: str, arguments: Mapping[str, Any], prefix: str, *, short_lived: bool
 ) -> dict[str, Any]:
-    """Return the properties for `Client.declare_queue`. Raises `UsageError` for a
-    malformed value."""
+    """Translate a queue's RabbitMQ `arguments` to the properties for `Client.declare_queue`.
+
+    Raises `UsageError` if an argument has a malformed value.
+    """
     left = {name: value for name, value in arguments.items() if value is not None}
     properties = _dead_letter_route(queue, left, prefix) | _limits(queue, left)
     if "x-delivery-limit" in left and (redeliveries := _number(left, "x-delivery-limit")) >= 0:
@@ -42,15 +46,18 @@ def queue_properties(
         ttl_ms = _number(left, "x-message-ttl")
         if not ttl_ms:
             warn_ignored(queue, "x-message-ttl", "a message is always queued, so 0 is not possible")
-        # Ignore the TTL of Celery's queues for events and commands, because expired messages become
-        # dead letters. If a reader of events, such as Flower, were killed, thousands of dead
-        # letters would pile up. The messages are deleted with their queue instead.
+        # In CipherMQ, expired messages become dead letters. If a program that reads Celery's
+        # events, such as Flower, were killed, thousands of events would expire in its queue and
+        # pile up as dead letters. So ignore the TTL of Celery's queues for events and control
+        # commands. Their messages are deleted together with the queue instead.
         elif not (
             short_lived and (celery_hooks.is_events(queue) or celery_hooks.is_control(queue))
         ):
             properties["ttl_ms"] = ttl_ms
     if short_lived:
-        left.pop("x-expires", None)  # the broker deletes the queue when it is unused
+        # The broker deletes a short-lived queue anyway when it is unused, so don't warn about this
+        # argument.
+        left.pop("x-expires", None)
     for name, value in left.items():
         if name not in _STORAGE or value == "stream":
             warn_ignored(queue, name)

@@ -15,7 +15,9 @@ from kombu.common import Broadcast, oid_from
 _THREAD_ID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
 
 ORIGIN: Final = "ciphermq_origin"
-"""The name of the message property from which a task reads its message's verified sender and id."""
+"""The name of the Kombu message property in which the transport passes a message's verified sender
+and id to a `TransactionalTask`.
+"""
 
 transaction: ContextVar[Any] = ContextVar("ciphermq task transaction", default=None)
 """The transaction of the `TransactionalTask` that this thread is running in a worker, or None."""
@@ -24,7 +26,7 @@ _LATE_ACKS: Final = "ciphermq.kombu.late_acks"
 
 
 def install(driver_type: str) -> None:
-    """Hook into the parts of Celery that are loaded. Idempotent."""
+    """Install the transport's hooks in those Celery modules that are imported. Safe to repeat."""
     # A starting worker asks the other workers which tasks are revoked ("mingle"). Celery does this
     # only on a fixed list of transports. It reads the list after creating the transport, so we can
     # still add ourselves here.
@@ -33,8 +35,8 @@ def install(driver_type: str) -> None:
     if "celery.worker.worker" in sys.modules:
         import_module(_LATE_ACKS)
         for app in filter(uses_ciphermq, _apps()):
-            # A pool process that is spawned rather than forked imports only the modules in
-            # `include`.
+            # Pool processes need the `late_acks` hook too. A process that is spawned rather than
+            # forked doesn't inherit our import, so add the module to Celery's `include` setting.
             if _LATE_ACKS not in app.conf.include:
                 app.conf.include = (*app.conf.include, _LATE_ACKS)
 
@@ -47,8 +49,8 @@ def uses_ciphermq(app: Any) -> bool:
 def wrap_send_task(app: Any, wrapper: Callable[..., Any]) -> None:
     """Route every task that `app` sends through ``wrapper(app, send_task, name, …)``. Idempotent.
 
-    Celery's `before_task_publish` signal won't do, because it can neither refuse nor redirect a
-    task.
+    We wrap `send_task` because Celery's `before_task_publish` signal can neither refuse nor
+    redirect a task.
     """
     wrappers = vars(app).setdefault("_ciphermq_wrappers", set())
     if wrapper not in wrappers:
@@ -57,7 +59,7 @@ def wrap_send_task(app: Any, wrapper: Callable[..., Any]) -> None:
 
 
 def _send_task(app: Any, /, *args: Any, **options: Any) -> Any:
-    # The method is looked up for each call, since tracing libraries patch the class.
+    # Look `send_task` up on the class at each call, because tracing libraries patch it there.
     return type(app).send_task(app, *args, **options)
 
 
@@ -81,7 +83,7 @@ def _apps() -> list[Any]:
 
 
 def broadcast_type(exchange: str) -> str | None:
-    """Return the type of `exchange` if a Celery app here has a `Broadcast` queue on it, or None.
+    """Return the type of `exchange` if a Celery app has a `Broadcast` queue on it, or else None.
 
     Only broadcast exchanges need this look-up. For every other queue, Celery declares the exchange
     itself before it sends a task.
@@ -99,7 +101,7 @@ def is_control(name: str) -> bool:
 
 
 def is_results(queue: str) -> bool:
-    """Return whether `queue` is a result queue, which Celery names by a UUID for each thread."""
+    """Return whether `queue` is one of Celery's result queues, whose names are per-thread UUIDs."""
     return _THREAD_ID.fullmatch(queue) is not None
 
 

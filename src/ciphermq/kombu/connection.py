@@ -21,15 +21,17 @@ from ciphermq.errors import UsageError
 from ciphermq.transport.address import SCHEME
 
 _CONTROL_MAX_AGE: Final = 2.0 * limits.CLOCK_SKEW
-"""The default maximum age of a control command. It must exceed the allowed clock skew, because a
-fresh command from a machine whose clock is behind can look that old."""
+"""The default maximum age of a Celery control command, such as `revoke`, in seconds. It must exceed
+the allowed clock skew, because a fresh command looks older than it is if its sender's clock is
+behind.
+"""
 
 
 class ConnectionSettings(msgspec.Struct, frozen=True):
     """How an application uses a broker."""
 
     url: str | None = None
-    """The broker's URL, or None for the broker that the identity names."""
+    """The broker's URL, or None to use the URL that is stored in the identity."""
     prefix: str = ""
     """The prefix of all queue and exchange names."""
     identity: str | None = None
@@ -37,21 +39,27 @@ class ConnectionSettings(msgspec.Struct, frozen=True):
     to: tuple[str, ...] = ()
     """The clients that can decrypt the sent messages. If empty, only this identity can."""
     senders: tuple[str, ...] = ()
-    """The clients whose messages are accepted. If empty, these are this identity and the clients in
-    `to`."""
+    """The clients whose messages are accepted. If empty, messages are accepted from this identity
+    and from the clients in `to`.
+    """
     timeout: float = limits.SEND_TIMEOUT
     """Seconds that a call waits for the broker."""
     max_size: int | None = None
     """The size in bytes above which a received message is refused, or None for no limit."""
     max_age: float | None = None
     """The age in seconds above which a received message is refused, or None for no limit. The age
-    counts from when the message was sent or, if later, was due."""
+    counts from the time of sending, or from a task's ETA if that is later.
+    """
     control_max_age: float = _CONTROL_MAX_AGE
-    """Takes the place of `max_age` for Celery's control commands."""
+    """The age in seconds above which a Celery control command, such as `revoke`, is refused.
+    `max_age` doesn't apply to these commands.
+    """
     strict_routes: bool = False
     """Whether to refuse a message that came by a route that this connection has not declared."""
     dead_letters_from: tuple[str, ...] = ()
-    """Queues whose messages may arrive in another queue as dead letters."""
+    """The queues whose dead letters this application consumes from another queue. A dead letter
+    still has its original route, so the routes to these queues are accepted too.
+    """
 
 
 def read_settings(
@@ -71,7 +79,8 @@ def read_settings(
             f"the broker's URL has an unknown option {min(unknown)!r}: there are "
             f"{', '.join(_READERS)}"
         )
-    # The last of a repeated option counts, so that a deployment can append to a URL.
+    # If the URL repeats an option, the last value wins. So a deployment can override an option by
+    # appending it to the URL.
     values = {
         name: _read(name, text)
         for name, text in dict(given).items()
@@ -89,8 +98,10 @@ def read_settings(
 
 
 def check_one_url(urls: Sequence[str]) -> None:
-    """Raise `UsageError` if Kombu was given several failover URLs. Our client fails over
-    by itself."""
+    """Raise `UsageError` if Kombu was given several failover URLs.
+
+    The CipherMQ client does its own failover, between the servers that a single URL lists.
+    """
     different = list(dict.fromkeys(url.strip() for url in urls if url.strip()))
     if len(different) > 1:
         servers = ",".join(dict.fromkeys(urlsplit(url).netloc for url in different))
@@ -105,8 +116,8 @@ def _own_options(options: Mapping[str, Any]) -> dict[str, Any]:
     Other options are ignored, because they may belong to Kombu or to another transport.
     """
     for name in options.keys() - _TRANSPORT_OPTIONS:
-        # Refuse a near miss of one of our names, because a misspelt option would leave a check
-        # switched off.
+        # Refuse an unknown name that closely resembles one of our options. It is probably a typo,
+        # and ignoring it would leave a security check switched off.
         if meant := get_close_matches(str(name).lower(), _TRANSPORT_OPTIONS, n=1, cutoff=0.8):
             raise UsageError(f"there is no transport option {name!r}: write {meant[0]!r}")
     return {
@@ -170,5 +181,6 @@ _MAY_BE_EMPTY: Final = frozenset({"identity", "to", "senders", "timeout", "dead_
 an error, because it would silently switch a check off."""
 
 _TRANSPORT_OPTIONS: Final = _READERS.keys() - {"identity", "to", "timeout"}
-"""The options that can also be given as transport options: those that decide which messages a
-consumer accepts."""
+"""The URL options that can also be given as Kombu transport options. They are the options that
+decide which messages a consumer accepts.
+"""

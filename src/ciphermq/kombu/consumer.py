@@ -1,9 +1,10 @@
 """Receives from one queue in the client's thread, for an application that runs in other threads.
 
 After a lost connection, the broker redelivers unacked messages, although the application may still
-be processing them. So a consumer remembers which messages the application holds. A redelivery of
-such a message replaces the earlier delivery, and a message whose ack was lost is acked again. In
-neither case does the application get the message twice.
+be processing them. So a consumer remembers which messages the application holds. If such a message
+is redelivered, the application's ack later goes to the new delivery. If a recently acked message is
+redelivered, because its ack was lost, the consumer acks it again. In neither case does the
+application get the message twice.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.wakeup import Wakeup
 
 _REMEMBERED: Final = 4096
-"""How many acked messages' ids are remembered, in case an ack has not reached the broker."""
+"""How many recently acked messages a consumer remembers. If an ack doesn't reach the broker, the
+consumer can then recognise the redelivered message.
+"""
 
 Answer = Callable[[Message], None]
 """A method that settles a message, such as `Message.ack` or `Message.reject`."""
@@ -70,9 +73,10 @@ class QueueConsumer:
         self._held: dict[_Key, Message] = {}
         """The latest delivery of each message that is not yet acked, rejected or requeued."""
         self._acked: OrderedDict[_Key, None] = OrderedDict()
-        # Credit is the number of messages that the broker may deliver. The subscription grants it
-        # in steps whose size comes from the initial prefetch. So start with `credit_step`, and then
-        # set the prefetch to 0 until the channel grants credit.
+        # Credit is the number of messages that the broker may deliver. The subscription sends
+        # credit to the broker in steps, and derives the size of a step from its initial prefetch.
+        # So create it with a prefetch of `credit_step`, and then set the prefetch to 0 until
+        # `ChannelPrefetch` grants credit.
         self._source = client.source(queue, prefetch=credit_step, **admission.client_options)
         self._source.feed.set_prefetch(0)
         self._steps = ReceiveLoop(
@@ -89,8 +93,9 @@ class QueueConsumer:
             while self._held or not self.cancelled:
                 if messages := list(iter(self._steps.buffer.next_message, None)):
                     self._receive(messages)
-                # A task may run or wait for longer than the ack timeout. So each step of the
-                # receive loop also renews that timeout.
+                # A Celery task may run, or wait for its turn, for longer than the broker's ack
+                # timeout. So each step of the receive loop also extends the timeout of the unacked
+                # messages.
                 elif (step := self._steps.next_step(None, self._source.renewal)) is not None:
                     await step
             await self._steps.close()
@@ -129,11 +134,13 @@ class QueueConsumer:
         message = self._held.pop(key, None)
         if message is None:
             return
-        # Lower the prefetch before settling. Otherwise the subscription would give the freed credit
-        # back to this queue, even if it is another queue's turn.
+        # Settling a message normally makes the subscription ask the broker for another one from
+        # this queue. But the channel's prefetch limit is shared, and it may be another queue's
+        # turn. So lower this queue's prefetch before settling.
         self._source.feed.set_prefetch(self.unacked + self.credit)
-        # A receipt tells the sender's Outbox that the message was handled. Start it before the ack,
-        # so that the client can hold the ack back until the receipt is sent.
+        # The sender's Outbox keeps a message until a receipt tells it that the message was handled.
+        # Queue the receipt before acking, so that the client can hold the ack back until the
+        # receipt is sent.
         if answer in (Message.ack, Message.reject):
             self._receipt(message, rejected=answer is Message.reject)
         answer(message)
@@ -147,9 +154,10 @@ class QueueConsumer:
             self._wakeup.set()  # the prefetch limit now lets the application take another message
 
     def _receipt(self, message: Message, *, rejected: bool) -> None:
-        """Send a receipt if the sender wants one and this program has transactional tasks.
+        """Tell the sender's Outbox that `message` was handled, if the sender asked for a receipt.
 
-        Only those tasks have an Inbox, which keeps a resent message from taking effect twice.
+        An Outbox resends a message whose receipt is late, and only a `TransactionalTask` has an
+        Inbox to drop the duplicate. So a program without such tasks sends no receipts.
         """
         note = self._source.on_settled
         if message.origin.receipts and note is not None and celery_hooks.has_transactional_tasks():
@@ -169,8 +177,7 @@ class QueueConsumer:
             self._source.feed.set_prefetch(self.unacked + credit)
 
     def requeue_newest(self) -> bool:
-        """Requeue the newest message that the application has not taken. Return whether there was
-        one."""
+        """Requeue the newest message in `ready`. Return False if `ready` is empty."""
         try:
             message = self.ready.pop().message
         except IndexError:

@@ -25,10 +25,11 @@ def atomic(connection: Any) -> Any:
 
 
 def begin_as_a_call_would(connection: Any) -> None:
-    """Begin a transaction on `connection`, as adding the task to the Outbox would have done.
+    """Begin a transaction on `connection`, as a task call does when Celery is not eager.
 
-    With `task_always_eager` the task runs at once instead of being added. Its caller can still
-    commit or roll back, and that then applies to the task's work.
+    Calling a task normally adds it to the Outbox, which begins a transaction. With
+    `task_always_eager` the task runs at once instead. Beginning the transaction here lets the
+    caller still commit or roll back, which then applies to the task's work.
     """
     if (session := _of_sqlalchemy(connection)) is not None:
         if not session.in_transaction():

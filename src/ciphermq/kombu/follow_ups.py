@@ -15,7 +15,9 @@ from celery import signals, signature
 Kind = Literal["successor", "errback", "chord body"]
 
 CHORD_PART: Final = "celery.accumulate"
-"""The built-in task that passes a committed task's result on to its chord."""
+"""The name of Celery's built-in task that just returns its argument. We use it to pass a
+`TransactionalTask`'s result to the task's chord after the commit.
+"""
 
 _CHORD_UNLOCK: Final = "celery.chord_unlock"
 _NEXT_STEP: Final = "ciphermq_next_step"
@@ -24,10 +26,11 @@ _LINKS: Final = ("chain", "chord", "link", "link_error")
 
 
 def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
-    """Classify the task `name`, which is being sent with `options` while the task `running` runs.
+    """Return which kind of follow-up the task `name` is for the task `running`, or None.
 
-    Return its kind if Celery sends it as a follow-up of `running`, such as a chain's next step.
-    Return None if the application itself has called it, in the running task's body or in a hook.
+    `name` is being sent with `options` while `running` runs. It is a follow-up if Celery sends it
+    on behalf of `running`, for example as a chain's next step. It is no follow-up if the
+    application itself has called it, in the running task's body or in a hook.
     """
     if running is None or running.request.is_eager:
         return None
@@ -45,9 +48,9 @@ def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
     }
     for kind, source in sources.items():
         for each in _members(source):
-            # The name alone could also be the application's own call. Celery's follow-up either has
-            # the id that it was assigned in advance, or carries the id of the workflow's first task
-            # (`root_id`).
+            # A matching name is not enough, because the application could call the same task
+            # itself. When Celery sends a follow-up, it either uses the task id that it assigned in
+            # advance, or passes the id of the workflow's first task (`root_id`).
             if each["task"] == name and (
                 options.get("root_id") or (task_id and task_id == each["options"].get("task_id"))
             ):
@@ -89,9 +92,10 @@ def _members(canvas: Any) -> Iterator[Mapping[str, Any]]:
 
 
 def send_successors(task: Any, result: object) -> None:
-    """Send the running task's callbacks, next chain step and chord result now.
+    """Send the running task's callbacks and next chain step, and pass `result` to its chord.
 
-    Celery would send them only after the task has returned `result`.
+    Celery would do this only after the task has returned, which is too late for the task's
+    transaction.
     """
     app, request = task.app, task.request
     options = {"parent_id": request.id, "root_id": request.root_id or request.id}

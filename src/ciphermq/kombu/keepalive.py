@@ -17,8 +17,9 @@ from ciphermq.client.client import Client
 from ciphermq.client.receiving.subscription import Subscription
 
 _MAX_QUEUES: Final = limits.MAX_CONSUMERS_PER_CONNECTION // 4
-"""The most queues that a client keeps alive; the most recently declared ones are kept. Celery
-declares a queue for each thread that calls a task, and doesn't tell us when the thread has ended.
+"""The maximum number of queues that a client keeps alive. Above it, the least recently declared
+queues are dropped. A limit is needed because Celery declares a result queue for each thread that
+calls a task, and doesn't tell us when the thread has ended.
 """
 
 
@@ -45,16 +46,16 @@ class KeepAlive:
         self._declarations = count()
 
     def share(self, queue: str, holder: object) -> bool:
-        """Record that the connection `holder` needs `queue`.
+        """Record that the Kombu connection `holder` needs `queue`, if `queue` is being kept alive.
 
-        Return False if it isn't kept alive.
+        Return False if the queue has no working keep-alive consumer.
         """
         if self.is_consuming(queue):
             self._kept[queue].holders.add(holder)
         return self.renew(queue, holder)
 
     def renew(self, queue: str, holder: object) -> bool:
-        """Note that `queue` was just declared again, which makes it the most recently used.
+        """Mark `queue` as just declared, so that it is dropped last if there are too many.
 
         Return False unless the queue is being kept alive for the connection `holder`.
         """
@@ -79,8 +80,8 @@ class KeepAlive:
         consumer.start()
         if failed is not None:
             await failed.consumer.close()
-        # Drop the least recently declared queues over the limit. Exclusive queues are exempt,
-        # because they must last as long as their connection.
+        # If there are more than `_MAX_QUEUES` queues, drop the least recently declared ones.
+        # Exclusive queues are exempt, because they must last as long as their connection.
         order = [(kept.declared, name) for name, kept in self._kept.items() if not kept.exclusive]
         for _, name in sorted(order)[:-_MAX_QUEUES]:
             await self.drop(name)

@@ -55,8 +55,8 @@ class _FollowUpNotSent(BaseException):
 
 def _send(app: Any, send: Callable[..., Any], /, name: str, *args: Any, **options: Any) -> Any:
     run, running = _run.get(), app.current_worker_task
-    # Inside a task's transaction, a failed send rolls the transaction back, and `TransactionalTask`
-    # handles the error.
+    # If a `TransactionalTask` is running, a failed send rolls back its transaction, and that class
+    # handles the error. So such a send needs no protection here.
     if run is None or celery_hooks.transaction.get() is not None:
         return send(name, *args, **options)
     if (kind := follow_ups.kind_of(running, name, options)) is None:
@@ -69,13 +69,15 @@ def _send(app: Any, send: Callable[..., Any], /, name: str, *args: Any, **option
             raise
         except Exception as error:
             reason = f"its {kind} {name} was not sent: {failures.reason(error)}"
-            # These errors are permanent, so dead-letter the task. But if an errback has failed,
-            # requeue the task: for a dead letter Celery would send the errbacks, and fail again.
+            # Sending again can't fix these errors, so dead-letter the task. The exception is an
+            # errback that can't be sent. Celery would react to a dead letter by sending the
+            # errbacks, and would fail again, so in that case requeue the task.
             if isinstance(error, BatchTooLarge | UsageError):
                 raise _FollowUpNotSent(reason, requeue=kind == "errback") from error
-            # Requeue the task only if running it again is harmless. A second run would repeat the
-            # follow-ups that were already sent. It would also not trigger a chord's body, because a
-            # chord counts each member only once. In those cases, keep trying to send.
+            # Requeue the task only if running it again is harmless. If a follow-up was already
+            # sent, a second run would send it twice. If the unsent follow-up is a chord's body, a
+            # second run would not send it at all, because a chord counts each member only once. In
+            # those two cases, keep trying to send.
             if not run.has_sent and kind != "chord body":
                 raise _FollowUpNotSent(reason, requeue=True) from error
             _log.warning("a task waits to send its follow-up", task=running.name, reason=reason)
@@ -96,8 +98,9 @@ def _trace(
     except (Reject, MemoryError):
         raise
     except Exception as error:
-        # Celery handles the chord and the errbacks only after it has stored the task's result. If
-        # storing has failed, they would be lost, so such a task is requeued.
+        # Celery updates a task's chord and sends its errbacks only after it has stored the task's
+        # result. If storing the result has failed, those steps would never happen. So requeue a
+        # task that has a chord or errbacks.
         if not request or not (request.get("chord") or request.get("errbacks")):
             raise
         return _rejected(task, f"its result was not stored: {failures.reason(error)}", requeue=True)
@@ -106,8 +109,7 @@ def _trace(
 
 
 def _rejected(task: Any, reason: str, *, requeue: bool) -> Any:
-    """Log the rejection, and return what Celery's tracer returns for a task that
-    raises `Reject`."""
+    """Log that the task is rejected, and return what Celery's tracer returns for `Reject`."""
     if requeue:
         _log.warning("a task is requeued", task=task.name, reason=reason)
         time.sleep(FOLLOW_UP_PAUSE)

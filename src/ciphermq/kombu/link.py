@@ -1,4 +1,4 @@
-"""Links one Kombu connection to the shared client, and holds its consumers, queues and sends.
+"""Links one Kombu connection to the CipherMQ client that the process's connections share.
 
 The client's thread refers to the link, but the link refers to none of Kombu's objects. So a Kombu
 connection that the program has dropped can be garbage-collected, and its finaliser then closes the
@@ -36,8 +36,8 @@ _log = get_logger("client.kombu")
 class BrokerLink:
     """Links one Kombu connection to the client that the process's connections share.
 
-    The link holds that connection's consumers, queues and sends. Its coroutines run in the client's
-    thread.
+    The link owns that connection's consumers, declared queues and pending sends. Its coroutines run
+    in the client's thread.
     """
 
     def __init__(self, settings: ConnectionSettings, connect_timeout: float | None) -> None:
@@ -63,7 +63,7 @@ class BrokerLink:
 
     @property
     def load(self) -> int:
-        """The number of active consumers. A link that has never had one counts as 1."""
+        """The number of active consumers, or 1 if there has been none yet but one may start."""
         return sum(not each.cancelled for each in self._consumers) if self._consumers else 1
 
     # --- from the application's threads ---------------------------------------------------------
@@ -76,9 +76,9 @@ class BrokerLink:
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Do `work` in the client's thread, and return its result.
 
-        A `WaitTimeout` is raised as Kombu's `OperationalError`, which Celery applications know.
-        Kombu doesn't publish again after that error. This matters because the broker may have
-        stored the message.
+        A `WaitTimeout` is raised as Kombu's `OperationalError`, which Celery applications expect.
+        Kombu doesn't retry a publish after that error. A retry could create a duplicate, because
+        the broker may have stored the message despite the timeout.
         """
         if self._closed:
             work.close()
@@ -96,7 +96,7 @@ class BrokerLink:
         """Cancel a consumer that `consume` started."""
         if not self.usable:
             return
-        with suppress(UsageError):  # another thread has just closed the client
+        with suppress(UsageError):  # raised if another thread has just closed the client
             # The garbage collector may call this method in the client's own thread. That thread
             # can't wait for itself, so there the cancellation is only started.
             if self._loop.inside:
@@ -105,14 +105,17 @@ class BrokerLink:
                 self.run(consumer.cancel())
 
     def close(self) -> None:
-        """Wait for what is being sent, requeue unsettled messages, and stop using the client."""
+        """Wait for pending sends, requeue unsettled messages, and stop using the shared client."""
         if (leaving := self.close_soon()) is not None and not self._loop.inside:
             with suppress(concurrent.futures.CancelledError):  # the process is ending
                 if leaving.result():
                     self._loop.join()
 
     def close_soon(self) -> concurrent.futures.Future[bool] | None:
-        """Start to `close`, without waiting. The garbage collector may call this in any thread."""
+        """Begin closing the link, without waiting for the end.
+
+        The garbage collector may call this in any thread.
+        """
         usable, self._closed = self.usable, True
         self.wakeup.close()
         if usable:
@@ -123,7 +126,7 @@ class BrokerLink:
     # --- events -----------------------------------------------------------------------------------
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Start `work`, which sends an event or a command to all workers, without waiting for it.
+        """Start `work`, which sends a Celery event or broadcast command, without waiting for it.
 
         A repeated error is logged only once, because a worker sends an event every two seconds.
         """
@@ -149,14 +152,17 @@ class BrokerLink:
     async def consume(
         self, queue: str, prefetch: ChannelPrefetch, *, no_ack: bool
     ) -> QueueConsumer | None:
-        """Start a consumer that sets `wakeup` for each message, or return None if `queue` is
-        missing."""
+        """Start a consumer of `queue`, or return None if the queue doesn't exist.
+
+        The consumer sets `wakeup` whenever a message arrives.
+        """
         name = await self.topology.find(queue)
         if name is None:
             return None
-        # Ask the broker for one more message whenever one is settled. With larger steps, a worker's
-        # free process would stay idle until other tasks had ended too. Results are the exception:
-        # they need no process, and a credit frame for each result would wake the broker needlessly.
+        # Ask the broker for one more message whenever one is settled. If we asked in larger steps,
+        # a worker process that has finished its task would stay idle until other tasks had ended
+        # too. Result queues are the exception: a result occupies no worker process, and a request
+        # after each result would wake the broker needlessly.
         step = limits.DEFAULT_PREFETCH if no_ack and celery_hooks.is_results(queue) else 1
         consumer = QueueConsumer(
             self.client, name, self._admission(queue), prefetch, self.wakeup, credit_step=step
@@ -188,9 +194,9 @@ class BrokerLink:
     def settle_fetched(self, message: Message, answer: Answer) -> None:
         """Settle a message from `fetch`."""
         self._fetched.discard(message)
-        # Celery fetches a task's state only to look at it, and then requeues it. That is not a
-        # failed delivery attempt, and a back-off would deliver this state after a newer one. So
-        # requeue it with `release`, which counts no attempt.
+        # Celery fetches a message with a task's state only to read it, and then requeues it. A nack
+        # would count as a failed delivery attempt, and the retry delay would make this state arrive
+        # after a newer one. So requeue the message with `release`, which counts no attempt.
         (Message.release if answer is Message.nack else answer)(message)
         self.wakeup.set()  # the message no longer counts towards its channel's prefetch limit
 

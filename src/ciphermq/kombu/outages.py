@@ -9,18 +9,22 @@ from celery.worker.request import Request
 
 
 class RejectForOutage(Reject):
-    """Tells the worker's main process, which holds the message, that the task is not at fault."""
+    """A `Reject` that says that the database is unavailable, so the task is not at fault.
+
+    A pool process raises it to tell the worker's main process, which holds the message.
+    """
 
 
 class OutageRequest(Request):
-    """Celery's request class, extended extended to handle `RejectForOutage`.
+    """Celery's request class, extended to handle `RejectForOutage`.
 
-    Such a task is requeued without counting a delivery attempt. This class runs in the worker's
-    main process. It is needed because Kombu's `reject` can't carry a reason.
+    A task that raises `RejectForOutage` is requeued without counting a delivery attempt. This class
+    runs in the worker's main process. It is needed because Kombu's `reject` can't carry a reason.
     """
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         if issubclass(exc_info.type, RejectForOutage):
-            # Celery will reject the message next. That does nothing, because it is already settled.
+            # Celery's own `on_failure` will reject the message next. That has no effect, because we
+            # requeue the message first.
             self.message.channel.qos.release(self.message.delivery_tag)
         return super().on_failure(exc_info, *args, **kwargs)

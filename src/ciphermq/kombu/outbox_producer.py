@@ -25,10 +25,10 @@ Given None, it commits the message on the Outbox's own connection."""
 
 
 class OutboxProducer:
-    """Stands in for Kombu's producer during one call of a task.
+    """Replaces Kombu's producer during one task call, and adds the task to the Outbox.
 
-    To serialise and compress the message, it uses a real `Producer` and acts as that producer's
-    channel.
+    A real `Producer` still serialises and compresses the message. This object poses as that
+    producer's channel, and so receives the finished message in `basic_publish`.
     """
 
     def __init__(
@@ -63,8 +63,8 @@ class OutboxProducer:
         if options.get("routing_key") == "task.sent" and isinstance(body, dict) and "type" in body:
             return
         self._published = body, options.copy()
-        # Declare nothing here. Workers declare their queues, and the Outbox keeps the task until
-        # its queue exists.
+        # Don't declare the task's queue at the broker. Workers declare their own queues, and the
+        # Outbox keeps the task until its queue exists.
         options |= {"declare": None, "retry": False}
         Producer(self, auto_declare=False).publish(body, **options)
 

@@ -1,6 +1,6 @@
 """Encodes a Kombu message as the payload of a sealed message, in this format::
 
-JSON with all but the body, "\\n", the body
+the message without its body as one line of JSON, "\\n", the body
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ def decode_head(message: Message) -> dict[str, Any]:
         maps = (head.get("headers") or {}, head["properties"].get("delivery_info") or {})
         if line.endswith(b"\n") and all(isinstance(each, dict) for each in maps):
             return head
-    # Kombu's JSON also has decimals, dates and UUIDs, whose parsers raise errors of their own.
+    # Kombu's JSON decoder also parses decimals, dates and UUIDs, so malformed input can raise any
+    # of these errors.
     except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError):
         pass
     raise MalformedBatch("this message was not sent by Kombu")
@@ -49,7 +50,7 @@ def decode_body(message: Message) -> bytes:
 
 
 def encode_origin(message: Message) -> str:
-    """Encode the data by which an Inbox identifies a message.
+    """Encode what an Inbox needs to identify `message`: its batch's details and its index.
 
     The result is text, because Celery passes it to another process.
     """

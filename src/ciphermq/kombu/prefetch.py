@@ -1,13 +1,14 @@
 """One prefetch limit for all the consumers of a channel.
 
 AMQP's prefetch limit counts a channel's unacked messages from all its queues together. Our broker
-instead counts credit for each consumer: how many more messages it may deliver. Credit can't be
-taken back. While the channel has capacity, every queue needs some credit, because any of them may
-get the next message. So more messages than the limit can arrive. A worker that is busy for an hour
-must not hold the excess, so it requeues the excess for other workers.
+instead counts credit for each consumer: how many more messages the broker may deliver to it. Credit
+can't be taken back. While the channel is under its limit, every queue needs some credit, because
+any queue may get the next message. So more messages than the limit can arrive. A worker that is
+busy for an hour must not hold these excess messages, so it requeues them for other workers.
 
-To make an excess rare, free capacity is offered to one queue at a time, round-robin. The next queue
-gets an offer only if no message follows. All of this runs in the client's thread.
+To make excess messages rare, the channel grants its free capacity as credit to one queue at a time,
+round-robin. It waits briefly for a message before it grants credit to the next queue too. All of
+this runs in the client's thread.
 """
 
 from __future__ import annotations
@@ -19,12 +20,14 @@ from typing import Final, Protocol
 from ciphermq._common import limits
 
 _OFFER_TIMEOUT: Final = 0.05
-"""Seconds to wait for a message before free capacity is offered to the next queue. This is longer
-than a round trip."""
+"""Seconds to wait for a message after granting credit to one queue, before the channel's next queue
+gets credit too. This is longer than a round trip to the broker.
+"""
 _EXCESS_LINGER: Final = 0.25
-"""Seconds for which a channel may stay over its limit before the excess messages are requeued.
+"""Seconds for which a channel may hold more messages than its prefetch limit allows. After that,
+the excess messages are requeued.
 
-Short tasks use up the excess in that time.
+If the tasks are short, the worker handles the excess messages in that time.
 """
 
 
@@ -36,7 +39,7 @@ class LimitedConsumer(Protocol):
 
     @property
     def ready(self) -> Sized:
-        """Messages that the application has not taken."""
+        """The messages that have arrived, but that the application has not taken yet."""
 
     @property
     def unacked(self) -> int:
@@ -46,8 +49,7 @@ class LimitedConsumer(Protocol):
         """Raise the consumer's credit to `credit`, if it is lower."""
 
     def requeue_newest(self) -> bool:
-        """Requeue the newest message that the application has not taken. Return whether there was
-        one."""
+        """Requeue the newest message in `ready`. Return False if `ready` is empty."""
 
 
 class ChannelPrefetch:
@@ -56,8 +58,7 @@ class ChannelPrefetch:
     def __init__(self) -> None:
         self._limit = 0
         self._consumers: list[LimitedConsumer] = []
-        """The consumers in round-robin order, with the one that was most recently granted credit
-        last."""
+        """The consumers in round-robin order. A consumer moves to the end when it gets its turn."""
         self._offer: asyncio.TimerHandle | None = None
         self._requeue: asyncio.TimerHandle | None = None
 
@@ -67,7 +68,7 @@ class ChannelPrefetch:
         self.update()
 
     def add(self, consumer: LimitedConsumer) -> None:
-        """Count the messages of a new consumer, and give it credit."""
+        """Include a new consumer in the channel's prefetch limit, and give it credit."""
         self._consumers.append(consumer)
         consumer.grant(self._free)
         self.update()
@@ -93,7 +94,8 @@ class ChannelPrefetch:
     def update(self) -> None:
         """Apply the prefetch limit again, after a message has arrived or was settled.
 
-        Under the limit, this grants credit. Over it, this schedules the requeueing of the excess.
+        If the channel is under its limit, grant credit to its consumers. If it is over the limit,
+        start a timer to requeue the excess messages.
         """
         free, loop = self._free, asyncio.get_running_loop()
         if self._offer is not None:

@@ -1,4 +1,4 @@
-"""Sends what an application publishes.
+"""Sends the messages that a Kombu application publishes.
 
 A task with an ETA is sent as a delayed message. The broker delivers it when it is due, so no worker
 has to hold it until then.
@@ -49,8 +49,9 @@ async def _send(
             await link.senders.send(destination, payload, ttl, due)
             return
         except (Unroutable, NotFound, AccessRefused, ConnectionLost) as error:
-            # If an earlier attempt got no answer, the broker's refusal arrives as the `__cause__`
-            # of a `ConnectionLost`.
+            # If the connection broke during an earlier attempt to send this message, the client
+            # raises `ConnectionLost`, with the broker's refusal of the later attempt as its
+            # `__cause__`.
             refusal = error.__cause__ if isinstance(error, ConnectionLost) else error
             # For a missing exchange, the broker may raise either of these errors.
             no_exchange = isinstance(refusal, NotFound | AccessRefused)
@@ -90,5 +91,6 @@ def _due(message: dict[str, Any]) -> datetime | None:
     at = eta_of(message)
     if at is None:
         return None
-    # The broker's delay is limited. If the ETA is later, the worker waits for the remaining time.
+    # The broker can delay a message by at most `MAX_DELAY`. If the ETA is later, the worker gets
+    # the task early and waits for the remaining time.
     return min(at, datetime.now(UTC) + timedelta(seconds=limits.MAX_DELAY - limits.CLOCK_SKEW))

@@ -1,4 +1,4 @@
-"""Keeps the consumer of a thread that has ended from taking a later thread's task results.
+"""Stops the result consumer of an ended thread from taking a later thread's task results.
 
 With ``rpc://``, Celery names a thread's result queue after the thread's id, and never cancels its
 consumer. A later thread or greenlet can get the same id, and so the same queue. The broker would
@@ -20,7 +20,10 @@ from ciphermq.kombu import celery_hooks
 
 
 class ResultQueue:
-    """One thread's use of a result queue. It lives while the thread or a consumer refers to it."""
+    """One thread's claim on a Celery result queue, with the means to cancel its consumers.
+
+    The object lives as long as the thread or one of those consumers refers to it.
+    """
 
     def __init__(self) -> None:
         self.cancels: list[Callable[[], None]] = []
@@ -39,8 +42,9 @@ def claim(reply_to: object) -> None:
     if not isinstance(reply_to, str) or not celery_hooks.is_results(reply_to):
         return
     claimed: dict[str, ResultQueue] = vars(_thread)
-    # Claim a queue only once, and only if it is this thread's own. A worker passes on its callers'
-    # queues, and a program may give all its threads the same queue.
+    # Claim a queue only once, and only if it is this thread's own result queue. `reply_to` can name
+    # another thread's queue: a worker passes on its caller's queue, and a program may give all its
+    # threads the same queue.
     if reply_to in claimed or not celery_hooks.is_own_results(reply_to):
         return
     former = _newest.get(reply_to)
@@ -63,10 +67,10 @@ def register(queue: str, cancel: Callable[[], None]) -> ResultQueue | None:
 def end_if_in_background() -> None:
     """End the calling greenlet, which waits on a consumer that `claim` has cancelled.
 
-    `claim` cancels a consumer when a new thread or greenlet reuses the id of its owner. Under
-    gevent and eventlet, the caller is then a background greenlet that Celery started to collect
-    that former owner's results, and it would otherwise run for ever. Without greenlets this does
-    nothing, because the caller is a thread that really waits for one of those results.
+    `claim` cancels a result consumer when a new thread or greenlet gets the same id as the
+    consumer's owner. Under gevent and eventlet, Celery collects results in a background greenlet,
+    which would then wait for ever on the cancelled consumer. Without greenlets this function does
+    nothing, because the caller is then an application thread that still wants a result.
     """
     if detect_environment() != "default":
         raise sys.modules["greenlet"].GreenletExit

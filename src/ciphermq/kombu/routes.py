@@ -1,8 +1,8 @@
-"""The routes that a connection has declared, to check a message's signed route against.
+"""Remembers the routes that a connection has declared, to check received messages against.
 
-A sender signs the exchange and the routing key, and the broker chooses the queue. The broker's
-report of its bindings proves nothing, so only the application's own declarations count here. Names
-are Kombu's, without the prefix.
+A route is an exchange and a routing key. The sender signs the route, but the broker chooses the
+queue. A hostile broker could lie about its bindings, so only the application's own declarations
+count here. All names are as Kombu uses them, without the application's prefix.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from ciphermq._common.patterns import matches_topic
 from ciphermq.protocol.topology import ExchangeType
 
 SHORT_LIVED: Final = "kombu.queues"
-"""The exchange that replaces the default exchange for exclusive and auto-delete queues."""
+"""The exchange through which exclusive and auto-delete queues are reached. Their names at the
+broker differ from Kombu's names, so the default exchange can't route to them.
+"""
 
 Destination = tuple[str, str]
 """An exchange and a routing key. The exchange "" is the default exchange, whose routing keys are

@@ -10,8 +10,10 @@ from ciphermq.client.sending.sender import Sender
 from ciphermq.kombu.routes import Destination
 
 _MAX_IDLE: Final = 64
-"""The most idle senders to keep; the most recently used ones stay. A worker needs many, because
-each thread that waits for its results is a separate destination."""
+"""The maximum number of idle senders in the pool. Above it, the least recently used sender is
+dropped. A worker needs many senders, because each calling thread has its own result queue, and each
+destination needs its own sender.
+"""
 
 
 class SenderPool:

@@ -4,7 +4,8 @@ Celery opens a Kombu connection for each thread's results, and leaves it to the 
 Suppose that each connection had its own client. A web server that starts a thread for each request
 would then use up the connections that the broker allows an identity, and would load the identity's
 keys every time. So Kombu connections with the same broker and identity share one client, with its
-thread and its socket. They are its members, and the last member to leave closes the client.
+thread and its socket. These connections are called the client's members, and the last member to
+leave closes the client.
 
 This module uses no lock, because a lock created before gevent or eventlet patched `threading` would
 block all greenlets. Instead, a client's members change only in the client's own thread.
@@ -35,8 +36,8 @@ from ciphermq.kombu.keepalive import KeepAlive
 _FULL: Final = limits.MAX_CONSUMERS_PER_CONNECTION // 2
 """The number of consumers at which no more Kombu connections may join a client.
 
-The other half of the broker's limit is left for keep-alive consumers, and for consumers that the
-client's connections start later.
+`_FULL` is half of the broker's limit for one connection. The other half is left for the consumers
+that keep unused queues alive (see `keepalive`), and for consumers that are started later.
 """
 
 
@@ -77,7 +78,9 @@ class SharedClient:
 
     def join(self, member: Member) -> bool:
         """Let a Kombu connection share this client, or return False if it needs another client."""
-        with suppress(UsageError):  # the client's last Kombu connection has just closed
+        # `UsageError` means that the last Kombu connection has just left, and has closed the
+        # client.
+        with suppress(UsageError):
             return self.loop.run(called(self._join, member))
         return False
 
@@ -108,7 +111,8 @@ class SharedClient:
         try:
             await self.client.close()
         finally:
-            # Stop the loop only after the calling task has ended, so that the task can finish.
+            # The calling task runs in the loop that we are stopping, so stop the loop only after
+            # that task has ended.
             if (task := asyncio.current_task()) is not None:
                 task.add_done_callback(lambda _: self.loop.stop())
 
@@ -130,8 +134,8 @@ async def _connect(settings: ConnectionSettings, connect_timeout: float) -> Clie
         send_timeout=settings.timeout,
     )
     try:
-        # Others may encrypt messages for this identity before it starts to consume, so its key must
-        # be registered now.
+        # Senders need this identity's public key to encrypt messages for it, and may send before it
+        # starts to consume. So register the key at the broker now.
         await client.register_key()
     except BaseException as error:
         await client.close(error)
@@ -166,8 +170,9 @@ def join(member: Member, settings: ConnectionSettings, connect_timeout: float) -
         shared = SharedClient(settings, connect_timeout, member, partial(_forget, key, ours))
     except BaseException as error:
         _forget(key, ours)
-        # Waiting threads share an ordinary error. But an interrupt or a greenlet's timeout concerns
-        # only this thread, so cancel the future and let the others try again.
+        # Other threads may be waiting for this connection attempt. Pass an ordinary error on to
+        # them. But an interrupt or a greenlet's timeout concerns only this thread, so in that case
+        # cancel the future, and the other threads try again.
         if isinstance(error, Exception):
             ours.set_exception(error)
         else:
@@ -183,7 +188,7 @@ def _forget(key: Hashable, entry: Future[SharedClient]) -> None:
 
 
 def _key_of(settings: ConnectionSettings) -> Hashable:
-    """Return a dict key of all that decides where a client connects, and with which identity."""
+    """Return the key for `_clients`: everything that decides a client's broker and identity."""
     variables = (URL_VARIABLE, IDENTITY_VARIABLE, HOME_VARIABLE)
     directory = None
     with suppress(OSError):  # the working directory was deleted

@@ -19,8 +19,10 @@ from ciphermq.kombu.outbox_producer import AddTask
 StoreTask = Callable[[AddTask], None]
 
 _JOINED: Final = "ciphermq_joined"
-"""The name of an attribute on an ordinary task's request. It records the transaction that the
-task's latest call of a `TransactionalTask` has joined."""
+"""The name of an attribute that we set on an ordinary task's request when the task calls a
+`TransactionalTask` in an open transaction. The attribute identifies that transaction, so that we
+can warn if the task returns without committing it.
+"""
 
 _SENDING: Final = ApplicationSide(TABLES)
 
@@ -34,18 +36,20 @@ class TaskTransaction:
     task: Any
     connection: object
     retries: list[AddTask] = field(default_factory=list)
-    """Functions that add the task's retries, which are messages with the task's own id. They are
-    called last, because a retry rolls back the rest of the task's work."""
+    """Functions that each add a retry of this task to the Outbox. They are called only after the
+    task has ended, because asking for a retry rolls back the task's work, and the retry must
+    survive that rollback.
+    """
     too_large: list[Callable[[], None]] = field(default_factory=list)
-    """Functions that publish, after the commit, the follow-ups that are too large for the Outbox.
+    """Functions that publish a follow-up task, such as a chain's next step, directly to the broker
+    after the commit. They are for follow-ups that are too large for the Outbox.
 
-    Only an ordinary task, which is no `TransactionalTask`, is published in this way.
+    A follow-up that is itself a `TransactionalTask` is never published in this way.
     """
     returned: bool = False
-    """Whether the task's body has just returned.
+    """Whether the task's body has returned, and its callbacks and next chain step are being sent.
 
-    Every task that is sent while this is True follows from that result, as a callback or a chain's
-    next step does.
+    While this is True, every task that is sent counts as a follow-up of this task.
     """
     committed: bool = False
 
@@ -77,17 +81,19 @@ def for_caller(connection: object) -> StoreTask:
 
 
 def choose(running: Any, connection: object, name: str, options: Mapping[str, Any]) -> StoreTask:
-    """Return the function that stores the task `name` in the right transaction for its caller.
+    """Return a function that adds the task `name` to the Outbox, in the right transaction.
 
-    Periodic tasks and follow-ups, such as a chain's next step, get a transaction of their own.
-    Calls in a worker or by Celery join an open transaction if there is one. Other calls always use
-    the caller's transaction. `running` is the task that the worker is running, or None.
+    Periodic tasks and follow-ups, such as a chain's next step, get a transaction of their own. A
+    call from inside a task, or by Celery itself, joins the open transaction, or commits at once if
+    none is open. Any other call uses the caller's transaction. `running` is the task that the
+    worker is running, or None.
     """
     periodic = running is None and (options.get("headers") or {}).get("celery_beat_task")
     if periodic or follow_ups.kind_of(running, name, options):
         return partial(_add_and_commit, connection)
-    # Recognise Celery's own calls outside a task. The errbacks that a worker's main process sends
-    # for a killed task have a `root_id`, and a scheduler passes a producer.
+    # Celery itself also sends tasks while no task is running, and we recognise those calls by their
+    # options. When a task is killed, the worker's main process sends its errbacks with a `root_id`.
+    # A scheduler passes a `producer`.
     by_celery = options.get("root_id") or (options["producer"] and not options.get("group_id"))
     if running is not None or by_celery:
         return partial(_join_or_commit, running, connection)
@@ -96,8 +102,9 @@ def choose(running: Any, connection: object, name: str, options: Mapping[str, An
 
 def _add_and_commit(connection: object, add: AddTask) -> None:
     if _SENDING.in_transaction(connection):
-        # A transaction is open, perhaps only because of a query. Nobody will commit it, and we must
-        # not. So commit the task on the Outbox's own connection.
+        # The connection already has an open transaction, perhaps only because of a query. Nobody
+        # will commit that transaction for us, and we must not commit other code's work. So commit
+        # the task on the Outbox's own connection.
         add(None)
         return
     with _SENDING.transaction(connection):

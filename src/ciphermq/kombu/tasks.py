@@ -5,14 +5,14 @@ in a transaction that first records the message in an Inbox. The Inbox entry's k
 sender and the message's id. The task's id can't be the key, because a retry keeps that id.
 
 A retry is a new message, so an Inbox can't tell that it replaces the original. If the retry were
-published at once, a crash before the original's ack would make both messages run. So the retry is
-added to the Outbox in a transaction that contains the original's Inbox entry, but none of the
-task's effects.
+published at once, a crash before the original's ack would make both messages run. So the task's
+work is rolled back, and a second transaction both records the original in the Inbox and adds the
+retry to the Outbox.
 
-A duplicate doesn't run, so it has no result to pass on. Celery would send a chain's next step and
-the callbacks after the commit, where a crash would lose them for good. So they are stored in the
-task's transaction. Only an ordinary task that is too large for the Outbox is published after the
-commit.
+Celery would send a chain's next step and the callbacks after the commit. A crash in between would
+lose them for good, because the redelivered task is a duplicate and doesn't run again. So these
+follow-ups are added to the Outbox in the task's transaction. The exception is a follow-up that is
+an ordinary task and is too large for the Outbox: it is published after the commit.
 """
 
 from __future__ import annotations
@@ -164,8 +164,9 @@ class TransactionalTask(Task):
         transaction = storing.transaction_followed_by(self.name, sent_with)
         if transaction is not None:
             store = transaction.store(task_id)
-            # This task follows the running task, so it is stored in that task's transaction. This
-            # task's own Outbox may be in another database, so use the running task's Outbox.
+            # The task being sent is a follow-up of the running task, such as its chain's next step,
+            # so it is stored in the running task's transaction. The follow-up's own Outbox may be
+            # in another database, so use the running task's Outbox.
             if connection is not transaction.connection:
                 outbox = transaction.task._required("outbox")  # noqa: SLF001
         elif database is not None:
@@ -185,7 +186,7 @@ class TransactionalTask(Task):
         self.apply_async_on_commit(args, kwargs)
 
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
-        """Call `apply_async`. Celery offers this name in Django projects.
+        """Call `apply_async`. This replaces the method that Celery offers in Django projects.
 
         If no Django transaction is open, the task is added to the Outbox in a transaction of its
         own, which commits at once.
@@ -201,8 +202,8 @@ class TransactionalTask(Task):
             call()
             return
         django = import_module("django.db.transaction")
-        # The caller's transaction may be on the default database rather than the task's. If so,
-        # wait for the default database's commit.
+        # If the task's database has no open transaction, the caller may still have one on Django's
+        # default database. In that case, add the task after that transaction commits.
         using = connection.alias if connection.in_atomic_block else None
         django.on_commit(django.atomic(connection.alias)(call), using)
 
@@ -233,8 +234,9 @@ class TransactionalTask(Task):
         running = self.app.current_worker_task
         if running is not None and running.name in _MAPS:
             raise _map_refused(running.name, self.name)
-        # Celery calls some errbacks directly, with the failed request as the first argument, and
-        # commits nothing afterwards. So such a call gets a transaction here.
+        # Celery calls some errbacks as plain functions, with the failed task's request as the first
+        # argument, and commits nothing afterwards. So if this task is called as such an errback,
+        # run it in a transaction.
         failed = args[0] if args and isinstance(args[0], Context) else None
         if failed is None:
             block: Any = nullcontext()
@@ -245,7 +247,8 @@ class TransactionalTask(Task):
             is_own = running is not None and running.request.id == failed.id
             has_ended = is_own and celery_hooks.transaction.get() is None
             if has_ended and _RECEIVING.in_transaction(connection):
-                # The failed task has left a transaction open, perhaps only through a query.
+                # The failed task has left a transaction open, perhaps only through a query. Roll it
+                # back, so that the errback starts a new transaction.
                 connection.rollback()
             block = _RECEIVING.transaction(connection)
         with block:
@@ -275,8 +278,8 @@ class TransactionalTask(Task):
             result = body()
             transaction.returned = True
             follow_ups.send_successors(self, result)
-            # Django's `on_commit` hooks run next. The tasks that they send must not be taken for
-            # this task's callbacks or next step.
+            # Django's `on_commit` hooks run next. Clear the flag, or any task that a hook sends
+            # would be mistaken for a callback or the next chain step of this task.
             transaction.returned = False
             return result
 
@@ -288,8 +291,9 @@ class TransactionalTask(Task):
                 with self._once(transaction):
                     pass
             raise
-        # A subclass's `__call__` may have pushed a copy on top of the request that Celery reads. So
-        # clear every request on the stack.
+        # The callbacks and the next chain step are in the Outbox now, so Celery must not send them
+        # again. A subclass's `__call__` may have pushed a copy of the request on top of the one
+        # that Celery reads, so remove them from every request on the stack.
         for request in self.request_stack.stack:
             follow_ups.forget_successors(request)
         return result
@@ -312,8 +316,9 @@ class TransactionalTask(Task):
                 transaction.note_commit()
 
         try:
-            # The transaction is committed even for a duplicate. The Inbox entry of the first
-            # delivery may not be durable yet, and this commit makes sure that it is.
+            # Commit even if the Inbox reports a duplicate. Another transaction wrote the Inbox
+            # entry, and that write may not be durable yet. Our commit makes it durable before the
+            # message is acked.
             with _RECEIVING.transaction(connection, note_commit):
                 if is_new := inbox.claim(connection, *decode_origin(origin)):
                     yield
@@ -322,8 +327,8 @@ class TransactionalTask(Task):
         except Exception:
             if not transaction.committed:
                 raise
-            # Only log the error. If it were raised, Celery would call the errbacks of a task that
-            # is committed and whose chain goes on.
+            # The task has committed, so this error comes from an `on_commit` hook. Only log it. If
+            # it were raised, Celery would call the errbacks of a task that has succeeded.
             _log.exception("a task is done, but its `on_commit` hook has failed", task=self.name)
         if not is_new:
             raise Ignore
@@ -336,8 +341,8 @@ class TransactionalTask(Task):
             "worker ends first: pass an id in place of the large value",
             task=self.name,
         )
-        # Retry here instead of requeueing. A requeued task would be a duplicate, and would not send
-        # its follow-ups.
+        # The task has already committed, so keep retrying the publish here. If we requeued the
+        # task, the Inbox would drop it as a duplicate, and its follow-ups would never be sent.
         while True:
             try:
                 return publish()
@@ -349,7 +354,7 @@ class TransactionalTask(Task):
                 time.sleep(TASK_REQUEUE_PAUSE)
 
     def _requeue_if_database_failed(self, error: Exception) -> None:
-        # Imported late, because it loads Celery's worker.
+        # Imported here because the module imports Celery's worker, which a producer doesn't need.
         from ciphermq.kombu.outages import RejectForOutage
 
         conflict = failures.sqlstate(error) in failures.CONFLICTS
@@ -395,8 +400,9 @@ def _send_task(
 ) -> Any:
     """Wrap `send_task` for an application that has a `TransactionalTask`.
 
-    The wrapper refuses Celery's `map`, `starmap` and `chunks` of such a task. While such a task
-    runs, its follow-ups, such as its chain's next step, are added to the Outbox in its transaction.
+    The wrapper raises `UsageError` if a `TransactionalTask` is sent through Celery's `map`,
+    `starmap` or `chunks`. And while a `TransactionalTask` runs, the wrapper adds its follow-ups,
+    such as its chain's next step, to the Outbox in the running task's transaction.
     """
     for each in ({"task": name, "kwargs": kwargs}, *follow_ups.linked(options)):
         if each["task"] in _MAPS:
@@ -410,8 +416,9 @@ def _send_task(
     outbox = transaction.task._required("outbox")  # noqa: SLF001
     store = transaction.store(options.get("task_id"))
     with app.producer_or_acquire(options.pop("producer", None)) as real:
-        # Ask for no receipt, because the Outbox resends a message whose receipt is late. An
-        # ordinary task has no Inbox to drop the duplicate, so it would run twice.
+        # This follow-up is an ordinary task, so don't ask its receiver for a receipt. The Outbox
+        # resends a message whose receipt is late, and an ordinary task has no Inbox to drop the
+        # duplicate, so it would run twice.
         producer = OutboxProducer(
             app, real, outbox, store, receipt=False, too_large=transaction.too_large.append
         )
@@ -433,8 +440,8 @@ def _ack_chord_parts_late(sender: Any, **_: object) -> None:
 def _guard_run(task: Any, **_: object) -> None:
     """Wrap `run` in the task's transaction if a subclass overrides `__call__`.
 
-    Such a subclass may call `run` directly and so bypass our `__call__`, as the one in Flask's
-    manual does.
+    An overriding `__call__` may call `run` directly, and so bypass the transaction that
+    `TransactionalTask.__call__` starts. The example in Flask's manual does that.
     """
     overridden = type(task).__call__ is not TransactionalTask.__call__
     if overridden and isinstance(task, TransactionalTask) and "_ciphermq_run" not in vars(task):

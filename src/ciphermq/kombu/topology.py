@@ -1,4 +1,4 @@
-"""An application's queues and exchanges at the broker, by the names that Kombu uses.
+"""Manages an application's queues and exchanges at the broker, under the names that Kombu uses.
 
 Kombu's short-lived queues (for results, `celery inspect` and events) must disappear when their
 program ends, even if it is killed. So each of them is a reply queue of this identity, which the
@@ -51,8 +51,9 @@ class KombuTopology:
         self._queues: dict[str, str] = {}
         """For each queue that is known to exist, its name at the broker."""
         self._missing_routes: dict[str, tuple[str, dict[str, Any]]] = {}
-        """For each queue whose dead-letter route the broker has refused, the queue's name at the
-        broker and the route."""
+        """The dead-letter routes that could not be set yet. Maps Kombu's name of a queue to the
+        queue's name at the broker and the route's properties.
+        """
 
     async def close(self) -> None:
         """Let the broker delete this connection's exclusive and auto-delete queues."""
@@ -81,8 +82,7 @@ class KombuTopology:
         return None
 
     async def counts(self, queue: str) -> QueueCounts | None:
-        """Return a queue's numbers of waiting messages and consumers, or None if it
-        doesn't exist."""
+        """Return a queue's message and consumer counts, or None if the queue doesn't exist."""
         name = await self.find(queue)
         row = None if name is None else await self._row("queues", name)
         if row is None:
@@ -93,15 +93,18 @@ class KombuTopology:
     def _counts_in(self, row: dict[str, Any] | None) -> QueueCounts:
         if row is None:  # the client may be allowed to declare the queue but not to list it
             return QueueCounts()
-        # Don't count our keep-alive consumer, which the application knows nothing about.
+        # A short-lived queue has a consumer of ours that only keeps the broker from deleting it.
+        # Don't report that consumer to the application.
         own = self._keep_alive.is_consuming(row["name"])
         return QueueCounts(row["messages_ready"], max(0, row["consumers"] - own))
 
     async def declare_queue(
         self, queue: str, arguments: Mapping[str, Any], *, short_lived: bool, exclusive: bool
     ) -> QueueCounts:
-        """Create a queue. An existing queue keeps its properties, which operators may
-        have changed."""
+        """Create a queue if it doesn't exist, and return its counts.
+
+        An existing queue keeps its properties, because an operator may have changed them.
+        """
         name = self._short_lived(queue) if short_lived else self._prefix + queue
         properties = queue_properties(queue, arguments, self._prefix, short_lived=short_lived)
         if "dead_letter_exchange" in properties:
@@ -109,10 +112,11 @@ class KombuTopology:
             self.routes.dead_letters[queue] = named
         if not (short_lived and self._keep_alive.share(name, self)):
             if exclusive and await self._row("queues", name) is not None:
-                # Drop the messages that a killed program has left in a queue of this name.
+                # An exclusive queue must start empty, but a killed program may have left a queue of
+                # this name behind. Delete that queue with its messages.
                 with suppress(NotFound, PreconditionFailed):
                     await self._client.delete_queue(name, if_unused=True)
-            if name != self._client.name:  # the client's own inbox always exists
+            if name != self._client.name:  # the queue that is named after this client always exists
                 await self._declare(name, properties)
             if short_lived:
                 await self.declare_exchange(SHORT_LIVED, ExchangeType.DIRECT)
@@ -132,7 +136,7 @@ class KombuTopology:
         return self._counts_in(row)
 
     def renew_results(self, queue: str) -> bool:
-        """Count a result queue as declared again, without asking the broker.
+        """Record that a result queue was declared again, without a request to the broker.
 
         This works only for a queue that this connection already keeps alive.
 
@@ -148,8 +152,9 @@ class KombuTopology:
         except PreconditionFailed:
             pass
         except AccessRefused:
-            # The dead-letter exchange may not exist yet, which RabbitMQ allows and our broker
-            # refuses. So declare the queue without that route, which is added later.
+            # The refusal may mean that the queue's dead-letter exchange doesn't exist yet. RabbitMQ
+            # allows that, but our broker doesn't. So declare the queue without its dead-letter
+            # route, and add the route when the exchange is declared.
             rest = {key: properties[key] for key in properties.keys() - _DEAD_LETTER_ROUTE}
             if rest == properties:
                 raise
@@ -184,7 +189,7 @@ class KombuTopology:
     # --- exchanges ----------------------------------------------------------------------------
 
     async def declare_exchange(self, exchange: str, kind: str) -> None:
-        """Make an exchange. Raises `UsageError` for an unknown type."""
+        """Declare an exchange. Raises `UsageError` if `kind` is not a known exchange type."""
         if self.routes.exchanges.get(exchange) == kind:
             return
         if kind not in {each.value for each in ExchangeType}:
@@ -216,7 +221,10 @@ class KombuTopology:
     # --- publishing ---------------------------------------------------------------------------
 
     async def destinations(self, exchange: str, key: str, *, transient: bool) -> list[Destination]:
-        """Return the destinations to try in order, until one of them leads to a queue."""
+        """Return the routes at the broker to try for a message, in order, until one has a queue.
+
+        With the default exchange, `key` can name an ordinary or a short-lived queue.
+        """
         if exchange:
             return [(self._prefix + exchange, key)]
         await self.declare_exchange(SHORT_LIVED, ExchangeType.DIRECT)
@@ -226,7 +234,7 @@ class KombuTopology:
     def broadcasts(self, exchange: str) -> bool:
         """Return whether `exchange` is a declared fanout or topic exchange.
 
-        No queue needs to be bound to such an exchange.
+        It is no error if a message sent through such an exchange reaches no queue.
         """
         return self.routes.exchanges.get(exchange, ExchangeType.DIRECT) != ExchangeType.DIRECT
 

@@ -1,8 +1,8 @@
-"""Kombu's transport and channel: AMQP's operations on an application's queues at the broker.
+"""Kombu's transport and channel, which translate AMQP's operations into calls to the broker.
 
 The CipherMQ client runs in its own thread and reconnects by itself. During an outage, Kombu only
-sees that no messages arrive. Messages wait in their consumers until the application drains them. An
-event loop, such as a Celery worker's, watches a `Wakeup` instead of polling.
+sees that no messages arrive. Received messages are buffered until the application calls
+`drain_events`. An event loop, such as a Celery worker's, watches a `Wakeup` instead of polling.
 """
 
 from __future__ import annotations
@@ -44,19 +44,21 @@ from ciphermq.kombu.topology import KombuTopology, QueueCounts
 from ciphermq.transport import address
 
 _DELIVERIES_PER_ROUND: Final = 64
-"""Messages delivered before the event loop may do other work."""
+"""The most messages that one call of `on_readable` delivers before Celery's event loop may do other
+work.
+"""
 
 T = TypeVar("T")
 
 
 class UnackedMessages(virtual.QoS):
-    """Holds the application's unacked messages by delivery tag, to settle them and to apply the
-    prefetch limit."""
+    """Holds the application's unacked messages by delivery tag, and applies the prefetch limit."""
 
     def __init__(self, channel: Channel, prefetch_count: int = 0) -> None:
         super().__init__(channel, prefetch_count)
-        # Kombu's finaliser refers to the channel, which would keep a dropped connection from ever
-        # being collected. `BrokerLink` requeues the messages instead.
+        # Kombu's finaliser requeues unacked messages. But it refers to the channel, so a connection
+        # that the program has dropped would never be garbage-collected. Cancel the finaliser:
+        # `BrokerLink` requeues the messages instead.
         self._on_collect.cancel()
 
     def ack(self, delivery_tag: int) -> None:
@@ -69,8 +71,10 @@ class UnackedMessages(virtual.QoS):
             self.ack(tag)
 
     def reject(self, delivery_tag: int, requeue: bool = False) -> None:
-        """Requeue or dead-letter a message. A requeue counts as a delivery attempt, unless
-        `basic_get` fetched the message."""
+        """Requeue or dead-letter a message.
+
+        A requeue counts as a delivery attempt, unless `basic_get` fetched the message.
+        """
         self._settle(delivery_tag, Message.nack if requeue else Message.reject)
 
     def release(self, delivery_tag: int) -> None:
@@ -90,11 +94,11 @@ class UnackedMessages(virtual.QoS):
 
 
 class Channel(virtual.Channel):
-    """A channel; `connection` is the transport, as in all of Kombu's virtual transports."""
+    """A Kombu channel. As in all of Kombu's virtual transports, `connection` is the transport."""
 
     QoS = UnackedMessages
     body_encoding = None
-    """Bodies are sent as they are, without Kombu's base64 encoding."""
+    """None, so that Kombu doesn't encode message bodies in base64."""
     supports_fanout = True
     connection: Transport
 
@@ -118,7 +122,7 @@ class Channel(virtual.Channel):
         nowait: bool = False,
         passive: bool = False,
     ) -> None:
-        """Make an exchange; every exchange is durable."""
+        """Declare an exchange. `durable` and `auto_delete` are ignored: it is always durable."""
         if exchange and not passive:
             _warn_of(exchange, arguments)
             self._do(self.connection.topology.declare_exchange(exchange, type or "direct"))
@@ -235,7 +239,8 @@ class Channel(virtual.Channel):
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Cancel a consumer. Its unacked messages can still be settled."""
-        # A gevent or eventlet pool cancels after it has closed the channel.
+        # With a gevent or eventlet pool, Celery cancels consumers after it has closed the channel.
+        # The tag is unknown by then.
         if consumer_tag not in self._consumers:
             return
         self._consumers.remove(consumer_tag)
@@ -272,9 +277,9 @@ class Channel(virtual.Channel):
             "consumer_tag": consumer_tag,
             "redelivered": message.redelivered,
         }
-        # The origin property names the verified sender and message id. Discard any value that the
-        # sender has set, because a forged origin could mark another sender's task as done in the
-        # Inbox.
+        # The `ORIGIN` property tells a `TransactionalTask` the message's verified sender and id.
+        # Discard any value that the sender has put there, because a forged value could mark another
+        # sender's task as done in the Inbox.
         properties.pop(celery_hooks.ORIGIN, None)
         if celery_hooks.has_transactional_tasks():
             properties[celery_hooks.ORIGIN] = encode_origin(message)
@@ -327,9 +332,9 @@ class ChannelConsumer(NamedTuple):
             raise self.source.failure
         transport = self.channel.connection
         if self.source.cancelled:
-            # If the consumer is still listed, the application has not cancelled it. A later thread
-            # did, when it took over the result queue in `results.claim`. The caller still waits for
-            # results, so consume again.
+            # A cancelled consumer that is still in the transport's list was not cancelled by the
+            # application. Another thread cancelled it when it took over the result queue (see
+            # `results.claim`). Our caller is still waiting for results, so start a new consumer.
             if self in transport.consumers:
                 results.end_if_in_background()
                 transport.consumers.remove(self)
@@ -388,8 +393,10 @@ class Transport(virtual.Transport):
     # --- the connection -----------------------------------------------------------------------
 
     def establish_connection(self) -> Transport:
-        """Connect to the broker. Kombu calls this lazily, so a worker process connects after its
-        fork."""
+        """Connect to the broker.
+
+        Kombu calls this on first use, so a worker process connects after it has been forked.
+        """
         kombu = self.client
         check_one_url(kombu.alt)
         settings = read_settings(kombu.hostname or "cmq://", kombu.transport_options)
@@ -400,7 +407,7 @@ class Transport(virtual.Transport):
         return self
 
     def close_connection(self, connection: Transport) -> None:
-        """Requeue unsettled messages, and wait for what is being sent."""
+        """Wait for pending sends, requeue unsettled messages, and close the connection."""
         try:
             super().close_connection(connection)
         finally:
@@ -419,7 +426,7 @@ class Transport(virtual.Transport):
             self.link.close_soon()
 
     def verify_connection(self, connection: Transport) -> bool:
-        """Return whether the connection is usable. It still is while the client reconnects."""
+        """Return whether the connection is usable. A reconnecting client counts as usable."""
         return self.link.usable
 
     # --- events -------------------------------------------------------------------------------

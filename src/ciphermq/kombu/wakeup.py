@@ -10,8 +10,9 @@ from contextlib import suppress
 class Wakeup:
     """An event like `threading.Event` that an event loop can also watch.
 
-    Its sockets are created only when an event loop such as Celery's asks for a descriptor, because
-    a web server may have a connection for each request.
+    An event loop such as Celery's watches a socket pair, which is created only when `fileno` is
+    first called. A web server may have a Kombu connection for each request, and those connections
+    need no sockets.
     """
 
     def __init__(self) -> None:
@@ -36,8 +37,7 @@ class Wakeup:
                 self._sockets[1].send(b"\0")
 
     def wait(self, timeout: float | None) -> bool:
-        """Wait up to `timeout` seconds for `set`, clear the event, and return whether it
-        was set."""
+        """Wait up to `timeout` seconds for the event, clear it, and return whether it was set."""
         was_set = self._event.wait(timeout)
         self._event.clear()
         if self._sockets:

@@ -31,7 +31,7 @@ def of(indices: Iterable[int]) -> Bitmap:
 
 
 def span(first: int, last: int) -> Bitmap:
-    """Return the bitmap of the indices from `first` to `last`, both included."""
+    """Return the bitmap of the indices from `first` to `last` inclusive."""
     return (1 << (last + 1)) - (1 << first)
 
 
@@ -44,7 +44,7 @@ def indices(bits: Bitmap) -> Iterator[int]:
 
 
 def lowest(bits: Bitmap, most: int) -> Bitmap:
-    """Return a bitmap with the lowest indices of `bits`, at most `most` of them."""
+    """Return a bitmap with only the `most` lowest indices of `bits`, or all if there are fewer."""
     if bits.bit_count() <= most:
         return bits
     # The indices are usually consecutive, so try a single mask before looking at each index.
@@ -78,7 +78,7 @@ def by_level(levels: Levels, bits: Bitmap) -> Levels:
 
 
 def encode(bits: Bitmap, count: int) -> bytes:
-    """Encode `bits` for a batch of `count` messages. The result is empty if all are in `bits`."""
+    """Encode `bits` for a batch of `count` messages. A bitmap of all messages becomes `b""`."""
     if bits == full(count):
         return b""
     return bits.to_bytes((bits.bit_length() + 7) // 8 or 1, "little")

@@ -13,17 +13,18 @@ arrays, and a payload is only copied when it is asked for. Integers are big-endi
 milliseconds since 1970 (to the end of the year 9999). The lengths must add up to the whole, so each
 batch has exactly one encoding.
 
-The three layouts have the same structure. The number exists so that older programs refuse a batch
-that they would misread, and make it a dead letter. Layout 1 is an ordinary batch. Layout 2 is a
-manifest, the message that describes a large payload, which release 2.0.0a1 does not know. Layout 3
-holds messages that are resent under their original ids, which older programs would take for new
-messages.
+There are three layouts, all with this structure. The layout number exists so that an older release
+refuses a batch that it would misread, and makes it a dead letter. Layout 1 is an ordinary batch.
+Layout 2 is a manifest, the message that describes a large payload; release 2.0.0a1 does not know
+manifests. Layout 3 holds messages that are resent under their original ids, which older releases
+would take for new messages.
 
-The first message can carry extra headers that belong to the whole batch. `CRL_HEADER` has a CRL of
-the sender's CA, and `NUMBER_HEADER` has the numbers of the sender's CRLs. Both are inside the seal,
-so a broker that withholds a CRL can't remove them. The batch's `numbering` is the last header, and
-doesn't count towards the first message's limits. This module removes all three when it decodes a
-batch. Releases that don't know them deliver them as ordinary headers.
+The first message can carry three extra headers that belong to the whole batch. `CRL_HEADER` has a
+CRL of the sender's CA, and `NUMBER_HEADER` has the numbers of the sender's CRLs. Both headers are
+encrypted and signed with the batch, so a broker that withholds a CRL can't remove them. The third
+is the batch's numbering (see `numbering`). It is the last header, and doesn't count towards the
+first message's limits. This module removes all three headers when it decodes a batch. Releases that
+don't know them deliver them as ordinary headers.
 
 The receiver has verified the sender before it decodes these bytes, but a verified sender can still
 be faulty or hostile. So everything is checked at once, and callers need no further checks. Any
@@ -58,9 +59,9 @@ MAX_HEADERS: Final = 100
 
 LAYOUT: Final = 1
 MANIFEST_LAYOUT: Final = 2
-"""The layout of a large payload's manifest."""
+"""The layout number of a manifest, the message that describes a large payload."""
 AGAIN_LAYOUT: Final = 3
-"""The layout of a batch of resent messages, whose `Numbering` has `again` set."""
+"""The layout number of a batch whose messages are resent under their original ids."""
 HEAD_SIZE: Final = 3
 MESSAGE_OVERHEAD: Final = 16
 """The bytes that each message takes besides its properties and payload: a time and two lengths."""
@@ -68,9 +69,9 @@ MESSAGE_OVERHEAD: Final = 16
 CRL_HEADER: Final = "ciphermq-revocation-list"
 """The header in which a sender forwards a CRL. Its value is the CRL (DER) in base64."""
 NUMBER_HEADER: Final = "ciphermq-crl-number"
-"""The header in which a sender states the numbers of its CRLs. Its value is ``CA.NUMBER`` for each
-CA, separated by commas. CA is the first 16 hexadecimal digits of the SHA-256 of the CA's
-certificate.
+"""The header in which a sender states the sequence number of each CRL that it has, so that a
+receiver can tell whether its own CRL is older. The value is a comma-separated list of
+``CA.NUMBER``, where CA is the first 16 hexadecimal digits of the SHA-256 of the CA's certificate.
 """
 _NUMBERS: Final = re.compile(r"[0-9a-f]{16}\.[0-9]{1,49}(,[0-9a-f]{16}\.[0-9]{1,49})*")
 _NO_NUMBERS: Final[Mapping[str, int]] = MappingProxyType({})
@@ -81,7 +82,9 @@ _NO_HEADERS: Final = bytes(4)
 """The start of encoded properties that have an empty content type and a header count of 0."""
 _NUMBERING_PREFIX: Final = numbering_codec.HEADER_PREFIX.encode()
 _NUMBERING_START: Final = _U16.pack(len(_NUMBERING_PREFIX) + 16) + _NUMBERING_PREFIX
-"""The start of the numbering header's encoded name. 16 digits of the batch's id follow it."""
+"""The first bytes of the numbering header: its name's length and its name's fixed prefix. The name
+continues with the last 16 hexadecimal digits of the batch's id.
+"""
 _ONLY_NUMBERS: Final = b"\0\0\0\1" + _U16.pack(len(NUMBER_HEADER)) + NUMBER_HEADER.encode()
 """The start of encoded properties whose only content is the header `NUMBER_HEADER`."""
 _SWAP: Final = sys.byteorder == "little"
@@ -169,11 +172,14 @@ class Body:
         return body
 
     def with_crl(self, der: bytes) -> Body | None:
-        """Return a copy that forwards this CRL to the receivers, or None if it doesn't fit."""
+        """Return a copy with the CRL `der` in a header, or None if that would exceed a limit."""
         return self._with_header(CRL_HEADER, base64.b64encode(der).decode())
 
     def with_crl_numbers(self, numbers: Mapping[str, int]) -> Body | None:
-        """Return a copy that states the sender's CRL numbers by CA, or None if they don't fit."""
+        """Return a copy with the sender's CRL numbers in a header, or None if a limit forbids it.
+
+        `numbers` maps the short id of each CA to the sequence number of its CRL.
+        """
         value = ",".join(f"{issuer}.{number}" for issuer, number in numbers.items())
         return self._with_header(NUMBER_HEADER, value)
 
@@ -195,14 +201,14 @@ class Body:
         return self._with_first(properties, self.data[0])
 
     def with_numbering(self, batch_id: bytes, numbering: Numbering) -> Body | None:
-        """Return a copy that carries `numbering`, for the batch with this id.
+        """Return a copy with a header that holds `numbering`, for the batch with the id `batch_id`.
 
         The numbering must be the last header, so no header can be added afterwards.
 
         Return None if older receivers would refuse the copy for its size or its number of headers.
-        That does not apply if the numbering asks for receipts or marks resent messages, because it
-        can't be left out then. In that case `BatchTooLarge` is raised if the copy is too large for
-        any receiver.
+        But a numbering that asks for receipts or marks resent messages can't be left out. Such a
+        numbering is added anyway, and `BatchTooLarge` is raised if the copy exceeds even the
+        current size limit.
         """
         own = _first_properties(self.data, self.count)
         value = numbering_codec.encode(numbering, self.count)
@@ -216,15 +222,16 @@ class Body:
         return self._with_first(properties, AGAIN_LAYOUT if numbering.again else self.data[0])
 
     def _has_space(self, own: bytes, properties: bytes, headers: int) -> bool:
-        """Return whether the first message's properties can be replaced within the limits.
+        """Return whether the batch stays within its limits if its first message gets `properties`.
 
-        `own` are its present properties. `properties` are the new ones, which have `headers`
-        headers.
+        `own` is that message's current encoded properties, and `headers` is the number of headers
+        in the new `properties`.
         """
         if headers > MAX_HEADERS or len(properties) > limits.MAX_PROPERTIES:
             return False
-        # Older receivers accept only COMMON_PLAINTEXT bytes. Adding a header must not push a batch
-        # over that size, unless the batch is over it already.
+        # Older receivers accept a plaintext of at most COMMON_PLAINTEXT bytes. Adding a header must
+        # not push a batch over that size. If the batch is over it already, only MAX_PLAINTEXT
+        # applies.
         larger = len(self.data) > limits.COMMON_PLAINTEXT
         most = limits.MAX_PLAINTEXT if larger else limits.COMMON_PLAINTEXT
         return len(self.data) + len(properties) - len(own) <= most
@@ -271,7 +278,9 @@ class Messages:
         the first message's encoded properties, without the numbering header.
         """
         self.numbering = numbering
-        """The messages' stream, numbers and ids, or None if the sender gave none."""
+        """The stream, sequence numbers and ids that the sender gave these messages, or None if the
+        batch has no numbering header.
+        """
         self._first = first
         self._plaintext = plaintext
         self._sent = sent
@@ -282,7 +291,7 @@ class Messages:
         self.revocation_list = _take_crl(properties) if properties else None
         """An unverified CRL (DER) that the sender has forwarded, or None if there is none."""
         self.crl_numbers = _take_numbers(properties) if properties else _NO_NUMBERS
-        """The numbers that the sender states for its CRLs, by CA."""
+        """The sequence number of the sender's CRL for each CA, as the sender states it."""
 
     def __len__(self) -> int:
         return len(self._sent)
@@ -303,9 +312,10 @@ class Messages:
 
     @property
     def memory(self) -> tuple[int, int]:
-        """The `id` and the size of the buffer that this object keeps alive.
+        """The `id()` and the size of the plaintext buffer that this object keeps in memory.
 
-        All parts of a batch share one buffer, so the `id` lets a caller count it only once.
+        The objects that `part` returns share their batch's buffer. The `id()` lets a caller that
+        adds up memory count that buffer only once.
         """
         return id(self._plaintext), len(self._plaintext)
 
@@ -367,8 +377,9 @@ class _SomeMessages(Messages):
         sizes: array[int],
         bounds: list[int],
     ) -> None:
-        # The base class would strip the CRL headers from the first of these messages. Only the
-        # whole batch's first message has such headers, so set the properties afterwards.
+        # The base class's constructor would remove the CRL headers from the first message that it
+        # is given. But only the first message of the whole batch carries such headers, and this
+        # part may begin later. So pass no properties to the constructor, and set them here.
         super().__init__(plaintext, sent, None, sizes)
         self._properties, self._bounds = properties, bounds
 
@@ -544,8 +555,9 @@ def decode_properties(data: bytes) -> Properties:
 
 
 _decode_only_numbers: Final = lru_cache(maxsize=8)(decode_properties)
-"""A cached decoder for properties that hold only CRL numbers, which are the same in most batches.
-Other properties are never cached, because an application's headers are secret.
+"""A caching decoder for properties that hold nothing but the header with the sender's CRL numbers.
+That header is the same in most batches. Other properties never enter this cache, because an
+application's headers are secret.
 """
 
 
@@ -619,7 +631,7 @@ def _take_crl(properties: list[Properties]) -> bytes | None:
     try:
         der = base64.b64decode(text, validate=True)
     except ValueError:
-        return None  # not a CRL, so this is the application's own header of that name
+        return None  # not base64, so this is an application's header with the same name
     properties[0] = _without(properties[0], CRL_HEADER)
     return der
 

@@ -1,7 +1,8 @@
 """Encodes and decodes the parts of a sealed batch. This module does no cryptography.
 
-A batch begins with the lengths of its five parts, which then follow. P is its readable header.
-Integers are big-endian, and times are milliseconds since 1970, up to the end of the year 9999::
+A batch begins with the lengths of its five parts, which then follow. The part called P is the
+batch's unencrypted header. Integers are big-endian, and times are milliseconds since 1970, up to
+the end of the year 9999::
 
     batch     = "CMQ2" | u32 len(P) | u32 len(wraps) | u32 len(body) | u16 len(chain)
                 | u16 len(signature) | P | wraps | body | chain | signature
@@ -70,7 +71,9 @@ _KEY: Final = struct.Struct(">16sB")
 _BATCH: Final = struct.Struct(">16sQQ")
 """The last fields of `_MIDDLE`, which differ for each batch: its id, creation time and expiry."""
 _CONTENT: Final = struct.Struct(">H32s")
-"""The first fields of `_TAIL`, which differ for each batch: message count and key commitment."""
+"""The first fields of `_TAIL`, which differ for each batch: the message count, and the commitment
+to the session key.
+"""
 _U16: Final = struct.Struct(">H")
 _HEADER_OVERHEAD: Final = 1 + 3 * _U16.size + _MIDDLE.size + _TAIL.size
 """The size of a header without its receivers and the text of sender, exchange and routing key."""
@@ -84,7 +87,7 @@ _MIN_BODY: Final = TAG_SIZE + 3
 
 
 class ReceiverRef(msgspec.Struct, frozen=True):
-    """One receiver of a batch, with the key that the session key is wrapped for."""
+    """One receiver in a batch's header, with the id of the key that can decrypt the batch."""
 
     client: str
     """A client id, or a group's name."""
@@ -106,8 +109,9 @@ class Header(msgspec.Struct, frozen=True):
     routing_key: str
     count: int
     commitment: bytes
-    """The commitment to the session key (K_commit). A receiver checks the session key against it
-    before decrypting the body.
+    """A value derived from the session key (K_commit in the format's description). A receiver
+    checks its copy of the session key against this value before decrypting the body, so all
+    receivers that accept the batch use the same key.
     """
     receivers: tuple[ReceiverRef, ...]
     """The receivers, sorted by name and without duplicates."""
@@ -136,7 +140,7 @@ class Envelope:
         self.signature = signature
 
     def wrap_of(self, index: int) -> bytes:
-        """Return the wrapped session key for the receiver at `index` in the header."""
+        """Return the session key as encrypted for the receiver at `index` in the header."""
         receivers = self.header.receivers
         start = sum(ref.suite.wrap_size for ref in receivers[:index]) if index else 0
         return bytes(self.wraps[start : start + receivers[index].suite.wrap_size])
@@ -164,7 +168,7 @@ def check_header_size(
 
 
 def encode_header(header: Header) -> bytes:
-    """Encode a batch's readable header (P).
+    """Encode a batch's unencrypted header.
 
     Raises `BatchTooLarge` for too many messages, receivers or bytes. Raises `UsageError` for any
     other header that `decode_header` would not return unchanged.
@@ -211,7 +215,8 @@ def encode_header(header: Header) -> bytes:
 class HeaderTemplate:
     """Encodes the headers of batches that have the same sender, receivers and route.
 
-    The shared fields are encoded and checked once, and only the remaining fields for each batch.
+    The shared fields are encoded and checked once, in the constructor. `encode` adds only the
+    fields that differ for each batch.
     """
 
     def __init__(
@@ -266,7 +271,7 @@ class HeaderTemplate:
 
 
 def decode_header(data: Buffer) -> Header:
-    """Decode a batch's readable header (P). `data` must be that header and nothing more."""
+    """Decode a batch's unencrypted header. `data` must be that header and nothing more."""
     if len(data) > limits.MAX_HEADER_P:
         raise BatchTooLarge(
             f"the batch's header has {len(data)} bytes; {limits.MAX_HEADER_P} at most"
@@ -276,7 +281,7 @@ def decode_header(data: Buffer) -> Header:
 
 @lru_cache(maxsize=64)
 def _decode_header(p: bytes) -> tuple[Header, int]:
-    """Decode a header, and return it with the total size of its receivers' wraps.
+    """Decode a header. Return it, and the size that the batch's wrapped session keys must have.
 
     The latest results are cached: a receiver reads a header when the batch arrives, and again when
     it opens the batch.
@@ -325,7 +330,10 @@ def _decode_header(p: bytes) -> tuple[Header, int]:
 
 @lru_cache(maxsize=1024)
 def _receivers(data: bytes, n: int) -> tuple[tuple[ReceiverRef, ...], int]:
-    """Decode the `n` receivers that end a header. Return them and the total size of their wraps."""
+    """Decode the `n` receivers that end a header.
+
+    Return them, and the total size of the session keys that are wrapped for them.
+    """
     if not 0 < n <= limits.MAX_RECEIVERS:
         raise _count_error("receivers", n, limits.MAX_RECEIVERS)
     receivers: list[ReceiverRef] = []
@@ -512,9 +520,10 @@ def parse(data: Buffer) -> Envelope:
 
 
 def _check_parts(head: Buffer, total: int) -> tuple[int, int, int, int, int]:
-    """Return the lengths of header, wraps, body, chain and signature from a batch's `head`.
+    """Return the lengths of a batch's five parts, which are stated in its first bytes, `head`.
 
-    The lengths must be within their limits, and add up to the batch's size `total`.
+    The parts are the header, the wrapped keys, the body, the certificate chain and the signature.
+    Their lengths must be within their limits, and add up to the batch's size `total`.
     """
     if total < _HEAD.size:
         raise MalformedBatch(f"{total} bytes are too few for a sealed batch")
@@ -545,10 +554,10 @@ def _size_error(part: str, size: int, most: int) -> BatchTooLarge:
 
 
 def _check_fit(header: Header, wraps_size: int, len_wraps: int, len_body: int) -> None:
-    """Check that the sizes of wraps and body fit the header."""
+    """Check that the wrapped keys and the body have sizes that are possible for this header."""
     if len_wraps != wraps_size:
         raise MalformedBatch(f"the receivers' wraps have {len_wraps} bytes, not {wraps_size}")
-    # Credit and quotas go by the header's message count, so a header must not claim 1,024 messages
-    # for an empty body.
+    # The broker counts consumers' credit and queues' limits by the message count in the header. So
+    # don't let a header claim more messages than its body could hold.
     if len_body < _MIN_BODY + _MIN_MESSAGE * header.count:
         raise MalformedBatch(f"a body of {len_body} bytes can't hold {header.count} messages")

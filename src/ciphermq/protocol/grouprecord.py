@@ -43,18 +43,19 @@ from ciphermq.protocol.signedrecord import SignedRecordKind, check_key, check_ti
 from ciphermq.protocol.suites import TAG_SIZE, Suite
 
 MAX_GROUP_MEMBERS: Final = 256
-"""The maximum number of members of a group. The group's record holds its secret encrypted for each
-member, which takes 1.2 kB with ML-KEM.
+"""The maximum number of members of a group. It limits the size of the group's record, which holds
+one encrypted copy of the group's secret for each member. With ML-KEM, a copy takes 1.2 kB.
 """
 
 MAX_FORMER_KEYS: Final = 1024
-"""The maximum number of former keys in a group's record. Each removal of members adds a key, so
-with one removal a week this limit lasts 20 years.
+"""The maximum number of former keys in a group's record. Whenever members are removed, the group
+gets a new key and its old key becomes a former key. With one removal a week, this limit lasts 20
+years.
 """
 
 MAX_GROUP_CERTIFICATES: Final = 1024
-"""The maximum number of certificates in a group's record, which lists all that the members have had
-since the group last got a new key. Above this number, the group gets a new key.
+"""The maximum number of certificates in a group's record. The record lists every certificate that a
+member has had since the group last got a new key. If there would be more, the group gets a new key.
 """
 
 

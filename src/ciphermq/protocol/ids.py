@@ -23,21 +23,25 @@ milliseconds (RFC 9562, section 5.7).
 INDEX_BITS: Final = 10
 _INDEX_MASK: Final = (1 << INDEX_BITS) - 1
 PAYLOAD_DIVISOR: Final = 4093
-"""The modulus that marks the id of a large payload's manifest. It is the largest 12-bit prime.
+"""The modulus of the checksum that marks a batch id as possibly belonging to a manifest, the
+message that describes a large payload. It is the largest 12-bit prime.
 
-A batch id has 64 random bits. The batch can be a manifest only if the first 12 of these bits equal
-the other 52 modulo this prime.
+A batch id has 64 random bits. In a manifest's id, the first 12 of these bits equal the other 52
+modulo this prime.
 """
 _CLIENT_ID: Final = re.compile(rf"[A-Za-z0-9._-]{{1,{limits.MAX_CLIENT_ID}}}")
 DEAD_PREFIX: Final = "dead."
 _GROUP: Final = re.compile(rf"({_CLIENT_ID.pattern})/(?!replies-|payload-){_CLIENT_ID.pattern}")
-"""Matches a group's name. Reply queues and chunk queues are also named ``CLIENT/SECOND-PART``, so
-their second parts are reserved.
+"""Matches a group's name, ``OWNER/SECOND-PART``. Reply queues and the queues for a large payload's
+chunks have names of the same form. So a group's second part must not begin with ``replies-`` or
+``payload-``.
 """
 _REPLY_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/replies-[0-9a-f]{{24}}")
 _RECEIPT_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/receipts-[0-9a-f]{{24}}")
 _TOPIC_QUEUE: Final = re.compile(rf"({_CLIENT_ID.pattern})/topic:{_CLIENT_ID.pattern}")
-"""Matches the name of a topic's queue. The colon keeps it from being a group's name."""
+"""Matches the name of the queue in which a client subscribes to a topic. A group's name can't
+contain a colon, so the two never collide.
+"""
 
 
 def is_client_id(name: str) -> bool:
@@ -130,7 +134,7 @@ def topic_queue(subscriber: str, topic: str) -> str:
 
 
 def topic_subscriber(queue: str) -> str | None:
-    """Return the client that gets a topic in `queue`, or None if it is not a topic's queue."""
+    """Return the client that subscribes to a topic through `queue`, or None for other queues."""
     found = _TOPIC_QUEUE.fullmatch(queue)
     return found[1] if found is not None and is_client_id(found[1]) else None
 
@@ -138,8 +142,9 @@ def topic_subscriber(queue: str) -> str | None:
 def new_batch_id(now_ms: int) -> bytes:
     """Generate a batch id: 16 bytes, of which the last ten bits are zero.
 
-    The random bits are drawn again if they would make the id look like a manifest's id (see
-    `payload`) or like a result of `new_keyed_id`.
+    Some patterns in the random bits have a meaning: they mark a large payload's manifest (see
+    `payload`) or a message with an ordering key (see `new_keyed_id`). The bits are drawn again if
+    they match such a pattern by chance.
     """
     high = low = 0
     while 0 <= high - low % PAYLOAD_DIVISOR <= 1:
@@ -150,16 +155,17 @@ def new_batch_id(now_ms: int) -> bytes:
 def new_keyed_id(now_ms: int) -> bytes:
     """Generate the id for an Outbox message that has an ordering key.
 
-    The first 12 random bits are one more than they would be in a manifest's id. This mark tells the
-    receiver not to hold the receipt back to combine it with later ones. A mark in the id needs no
-    new field, which an older receiver would refuse or pass on to its application.
+    The id carries a mark: its first 12 random bits equal the other 52 modulo `PAYLOAD_DIVISOR`,
+    plus one. The mark tells the receiver to send the message's receipt at once, instead of waiting
+    to combine it with later receipts. A mark in the id needs no new field, which an older receiver
+    would refuse or pass on to its application.
     """
     low = chance.ids.getrandbits(52)
     return _batch_id(now_ms, low % PAYLOAD_DIVISOR + 1, low)
 
 
 def is_keyed(batch_id: bytes) -> bool:
-    """Return whether an id has the mark of `new_keyed_id`.
+    """Return whether an id marks a message with an ordering key, as `new_keyed_id` does.
 
     One in 4,096 ids from older senders has the mark by chance.
     """
@@ -173,7 +179,7 @@ def _batch_id(now_ms: int, high: int, low: int) -> bytes:
 
 
 def is_batch_id(data: bytes) -> bool:
-    """Return whether `data` is a UUIDv7 of 16 bytes whose index bits are zero."""
+    """Return whether `data` is a 16-byte UUIDv7 whose last ten bits are zero."""
     return (
         len(data) == 16
         and data[6] >> 4 == 7

@@ -15,7 +15,7 @@ NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 REQUEST_HEADER: Final = "ciphermq-request"
 """The header that marks a request, whose sender waits for a reply. Its value is ``TOKEN.NUMBER``.
-The reply goes to the queue that `ids.reply_queue` names for the sender and that token.
+The reply goes to the queue ``ids.reply_queue(sender, TOKEN)``.
 """
 REPLY_HEADER: Final = "ciphermq-reply"
 """The header that marks a reply. Its value repeats the request's `REQUEST_HEADER`."""

@@ -1,6 +1,8 @@
-"""Encodes and decodes a batch's numbering: the stream, numbers and ids of its messages.
+"""Encodes and decodes a batch's numbering, from which a receiver detects lost messages.
 
-The sender puts the numbering inside the seal, as a header of the batch's first message::
+A sender numbers its messages consecutively within a *stream*. The numbering holds the stream's id,
+and the numbers and ids of the batch's messages. The sender encrypts and signs it with the batch, as
+a header of the first message::
 
     header name  = "ciphermq-numbers-" | the last 8 bytes of the batch's id, in hexadecimal
     header value = base64 of:
@@ -19,7 +21,8 @@ Outbox assigns ids when it stores messages, and a message keeps its id in every 
 it.
 
 A sender seals a batch before it knows whether the broker will store the earlier batches. So a
-number that doesn't arrive proves no loss, unless a later batch lists that number as confirmed.
+missing number doesn't prove that the broker has lost a message. It proves that only if a later
+batch lists the number as confirmed by the broker.
 """
 
 from __future__ import annotations
@@ -65,14 +68,18 @@ class Run(msgspec.Struct, frozen=True):
     """Messages that follow each other in a batch, with consecutive ids and numbers."""
 
     batch_id: bytes
-    """The batch id from which these messages' ids are formed. It is empty if that is the id of the
-    batch that carries them, which then has only this run.
+    """The batch id from which these messages' ids are formed. If the batch that carries the
+    messages has this id itself, the field is empty, and that batch has only this run.
     """
     count: int
     first: int = 0
-    """The first message's number, counted from 1, or 0 if the messages have no numbers."""
+    """The first message's number in its stream, counted from 1, or 0 if the messages are not
+    numbered.
+    """
     skip: Bitmap = 0
-    """The messages that are only placeholders. A receiver acks them without delivering them."""
+    """In a resent batch, a bitmap of the messages that are only placeholders. A receiver acks them
+    without delivering them to the application.
+    """
 
 
 class Numbering(msgspec.Struct, frozen=True):
@@ -81,11 +88,15 @@ class Numbering(msgspec.Struct, frozen=True):
     stream: bytes
     runs: tuple[Run, ...]
     confirmed: Spans = ()
-    """The numbers of this stream that the broker had confirmed when the batch was sealed."""
+    """The ranges of this stream's message numbers that the broker had confirmed when the batch was
+    sealed.
+    """
     receipts: str = ""
-    """The token in the name of the sender's receipt queue, or empty if no receipt is wanted."""
+    """The 24 hexadecimal digits that identify the queue to which receivers send their receipts (see
+    `ids.receipt_queue`), or empty if the sender wants no receipts.
+    """
     again: bool = False
-    """Whether the messages are resent.
+    """Whether the messages were sent before, and are now resent under their original ids.
 
     This flag is stored in the body's layout number, not in the header. Older receivers would take
     resent messages for new ones, and the unknown layout makes them refuse the batch instead.

@@ -3,9 +3,9 @@
 The manifest is the small message that describes a large payload. The sender puts the payload's
 chunks into a queue of their own, ``CLIENT/payload-ID``.
 
-A batch's id tells the broker which part of which payload the batch is. A batch id normally has 64
-random bits beside its time. Here these bits are the payload's id plus the chunk's number, and
-number 0 is the manifest.
+The broker can tell from a batch's id which payload the batch belongs to, and which chunk it is. An
+ordinary batch id has a time and 64 random bits. In the id of a chunk, those 64 bits are the sum of
+the payload's id and the chunk's number. The manifest counts as chunk 0.
 
 A payload id is 52 random bits, preceded by 12 check bits that are computed from them. The check
 bits let a server tell which batches may be manifests, even if it does not know all payloads.
@@ -61,7 +61,7 @@ def batch_id(payload: int, number: int, now_ms: int) -> bytes:
 
 
 def payload_of_manifest(batch: int) -> int:
-    """Return the payload id that this batch id stands for if the batch is a manifest.
+    """Return the payload id that is encoded in a manifest's batch id.
 
     This does not check that the batch is a manifest, or that the payload exists.
     """
@@ -71,8 +71,8 @@ def payload_of_manifest(batch: int) -> int:
 def may_be_manifest(batch: int) -> bool:
     """Return whether a batch with this id may be a manifest.
 
-    One in 4,093 ordinary batches from clients of 2.0.0a1 passes this test by chance. Newer clients
-    avoid such ids.
+    In a manifest's id, 12 bits are a checksum of 52 others. One in 4,093 ordinary batches from
+    clients of 2.0.0a1 has a valid checksum by chance. Newer clients avoid such ids.
     """
     return (
         batch >> ids.INDEX_BITS & _NUMBERS

@@ -30,8 +30,8 @@ from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.signedrecord import SignedRecord, SignedRecordKind
 
 MAX_RECEIPT_RANGES: Final = 1024  # limit
-"""The maximum number of message ranges in one receipt. The proof of a single message's delivery
-contains the whole receipt, and each range takes 19 bytes.
+"""The maximum number of ranges of message ids in one receipt. Each range takes 19 bytes. The limit
+keeps receipts small, because the proof that one message was delivered contains the whole receipt.
 """
 
 MAX_RECEIPT: Final = 64 * limits.KIB
@@ -49,7 +49,7 @@ class SettledRange(NamedTuple):
     """A range of messages with consecutive ids and the same outcome."""
 
     base_id: bytes
-    """The id that the messages share, with its index bits set to zero."""
+    """The messages' common id, in which the last ten bits (a message's index) are zero."""
     first: int
     """The index of the first message."""
     length: int

@@ -1,7 +1,8 @@
 """Decides what follows a failed delivery attempt: a retry after a delay, or a dead letter.
 
-The broker, a keyed receiver, an Inbox that stores payloads and a `Service` each count attempts in
-their own store. All of them pass their count to this policy, so that they decide alike.
+Attempts are counted in four places: by the broker, by a receiver that orders messages by key, by an
+Inbox that keeps received messages in its own database, and by a `Service`. Each of them passes its
+count to this policy, so that they all decide alike.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What signed records have in common: a body, the signer's certificate chain, and the signature.
+"""The format that all signed records share: a body, a certificate chain and a signature.
 
 ::
 
@@ -63,8 +63,8 @@ class SignedRecordKind(Generic[RecordT]):
     def signed_bytes(self, body: bytes) -> bytes:
         """Return the bytes that are signed for `body`.
 
-        They begin with this kind's label, so the signature of a batch or of another kind of record
-        is never valid here.
+        They begin with a label that names this kind of record. So a signature that was made for a
+        batch, or for another kind of record, can't be passed off as a signature of this kind.
         """
         return self._signed + sha256(body).digest()
 
@@ -128,7 +128,7 @@ def check_key(suite: Suite, size: int, whose: str) -> None:
 def check_time(what: str, version: int, not_before_ms: int, not_after_ms: int) -> None:
     """Raise `KeyRecordMalformed` if a record's version or validity period is out of range.
 
-    The message calls the record `what`.
+    `what` names the record in the error message.
     """
     if not 0 < version <= MAX_VERSION:
         raise KeyRecordMalformed(f"{what} has version {version}")

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from ciphermq.protocol.bitmap import Bitmap
 
 Spans = tuple[tuple[int, int], ...]
-"""A set of numbers as ranges. Each range is its first number, and the number after its last."""
+"""A set of numbers as half-open ranges: each range is (start, stop), and excludes `stop`."""
 
 
 def of(ranges: Iterable[tuple[int, int]]) -> Spans:
@@ -22,7 +22,7 @@ def of(ranges: Iterable[tuple[int, int]]) -> Spans:
 
 
 def of_bits(first: int, bits: Bitmap) -> Spans:
-    """Return the numbers of the messages in `bits`, if the batch's message 0 has number `first`."""
+    """Return the sequence numbers of the messages in `bits`. Message 0 has the number `first`."""
     found = []
     while bits:
         zeros = (bits & -bits).bit_length() - 1

@@ -1,8 +1,8 @@
 """The cryptographic suites a receiver's key can have.
 
-A suite names the KEM; the rest is fixed: HPKE base mode (RFC 9180) with HKDF-SHA256 and
-AES-256-GCM. The sizes are in this module, which has no cryptography, because the batch codec and
-the broker need them to find where each part ends.
+A suite names the key encapsulation mechanism (KEM). Everything else is fixed: HPKE base mode (RFC
+9180) with HKDF-SHA256 and AES-256-GCM. The sizes are in this module, which has no cryptography,
+because the batch codec and the broker need them to find where each part ends.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ class Suite(IntEnum):
     """The suites by their numbers on the wire, which are never reused."""
 
     MLKEM768_X25519 = 1
-    """The default suite. It is a hybrid, and stays secure as long as ML-KEM-768 or X25519 does."""
+    """The default suite. It is a hybrid, and stays secure as long as either ML-KEM-768 or X25519 is
+    unbroken.
+    """
     X25519 = 2
     P256 = 3
     """The suite for keys on hardware tokens, which support only the NIST curves. It has no hybrid

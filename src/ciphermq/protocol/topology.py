@@ -39,7 +39,7 @@ class QueueSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     max_tries: int = limits.MAX_TRIES
     ack_timeout_ms: int = int(limits.ACK_TIMEOUT * 1000)
     declared: QueueSpec | None = None
-    """The settings from before the first update, or None if the queue was never updated.
+    """The settings with which the queue was first declared, or None if it was never updated.
 
     A declaration with these original settings is still accepted. So an update doesn't break the
     programs that declare the queue at each start.
@@ -57,7 +57,7 @@ QUEUE_PROPERTIES: Final = (
     "max_tries",
     "ack_timeout_ms",
 )
-"""The members of `QueueSpec` that clients declare and update."""
+"""The fields of `QueueSpec` that clients can declare and update."""
 
 
 class ExchangeSpec(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -97,11 +97,14 @@ class QueueInfo(msgspec.Struct, frozen=True):
     messages_delayed: int = 0
     """Messages that were sent with a delay and are not due yet. They don't count as ready."""
     switches: int = 0
-    """How often, since the broker started, a delivery went to a different consumer than the
-    previous delivery, or to a fetch. This tells a receiver whether it has had the queue to itself.
+    """How many deliveries since the broker's start went to a different consumer than the previous
+    delivery, or to a fetch. A receiver uses this count to tell whether it has had the queue to
+    itself.
     """
     consumed_ms: int = 0
-    """The broker's start time, if messages were taken from the queue before it started, else 0."""
+    """The time at which the broker started, if messages were consumed from the queue before that
+    start. Otherwise 0.
+    """
 
 
 class DeadPart(msgspec.Struct, frozen=True, array_like=True):
@@ -123,6 +126,6 @@ class DeadInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     detail: str = ""
     at_ms: int = 0
     parts: tuple[DeadPart, ...] = ()
-    """Used only inside the broker: the messages of the same batch that have another reason, detail
-    or time. Clients get each part as a separate delivery.
+    """For the broker's internal use: the same batch's other dead letters, grouped by their reason,
+    detail and time. Clients get each group as a separate delivery.
     """

@@ -19,8 +19,8 @@ START: Final = b"{"
 """The first byte of every 1.x message. No sealed batch begins with it."""
 
 MAX_V1_ID: Final = 255
-"""The maximum length of a 1.x message's id, which PostgreSQL has to index. 1.x clients make ids of
-about 40 characters.
+"""The maximum length of a 1.x message's id. There is a limit because PostgreSQL has to index the
+id. 1.x clients make ids of about 40 characters.
 """
 
 ID_LABEL: Final = b"CipherMQ/2 1.x message id\0"
@@ -29,11 +29,11 @@ SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 _FORBIDDEN_IN_ID: Final = re.compile(r"[\s\x00-\x1f\x7f-\x9f]")
 """Matches what an id must not contain: white space of any script, and control characters."""
 _PLAIN_ID: Final = re.compile(rf"[!-~]{{1,{MAX_V1_ID}}}")
-"""A fast check for ids. It matches nearly all valid ids, and never an invalid one."""
+"""A fast first check for 1.x message ids. It matches nearly all valid ids, and no invalid id."""
 
 
 class SessionSeal(StrEnum):
-    """How 1.x seals a session key to a receiver's X25519 key, which depends on its version.
+    """The ways in which 1.x encrypts a session key for a receiver. They differ by 1.x version.
 
     A peer's version comes from the configuration, and is never guessed.
     """
@@ -41,7 +41,9 @@ class SessionSeal(StrEnum):
     V1_4 = "ciphermq-1.4"
     """The session key is sealed in a NaCl sealed box."""
     V1_5 = "ciphermq-1.5"
-    """The construction that ``ciphermq.v1.keys`` describes. Its key and nonce differ from 1.4's."""
+    """The session key is sealed as ``ciphermq.v1.keys`` describes. The encryption key and the nonce
+    are derived differently from those in 1.4.
+    """
 
 
 class PayloadCipher(StrEnum):
@@ -87,8 +89,8 @@ def internal_id(message_id: str) -> bytes:
     """Return the 16 bytes that identify a 1.x message in the rest of the program.
 
     The result is a hash of the id's text in the form of a UUIDv8 (RFC 9562 section 5.8). It can't
-    equal a batch id, which is a UUIDv7. It has 122 bits of SHA-256, so two texts with the same hash
-    occur neither by chance nor by search.
+    equal a batch id, which is a UUIDv7. It has 122 bits of SHA-256, so two ids won't collide by
+    chance, and a collision is impractical to search for.
     """
     found = bytearray(hashlib.sha256(ID_LABEL + message_id.encode()).digest()[:16])
     found[6] = found[6] & 0x0F | 0x80

@@ -31,8 +31,9 @@ from ciphermq.protocol.cmq2.frames import (
 from ciphermq.protocol.cmq2.rules import RULES
 
 READ_BUFFER: Final = 64 * limits.KIB  # limit
-"""The size of the read buffer that all connections of an event loop share. One read can fetch up to
-twenty single-message batches, and only a small part of a large batch has to be copied.
+"""The size of the read buffer that all connections of an event loop share. It is large enough for
+one read to fetch up to twenty single-message batches. It is small enough that little of a large
+batch has to be copied out of it.
 """
 
 
@@ -62,7 +63,9 @@ _DUE: Final = 2
 _TRANSIENT: Final = 4
 """The PUBLISH flag that says that the batch need not be stored."""
 REPEAT: Final = 2
-"""The DELIVER flag that says that the sealed batch is left out. See `slots.RepeatedBatches`."""
+"""The DELIVER flag that says that the frame omits the sealed batch, because the client has cached
+it from an earlier DELIVER. See `slots.RepeatedBatches`.
+"""
 DELIVER_FLAGS: Final = 16
 """The offset of the flags in the body of a DELIVER."""
 
@@ -117,7 +120,8 @@ def _encode_packed(frame: Packed) -> list[Buffer]:
     body = _pack(frame)
     kind: FrameType = frame.TYPE  # type: ignore[attr-defined]
     head = HEAD.pack(1 + len(body), kind)
-    # A body can be large, such as the megabyte that answers READ_PIECE. Don't copy such a body.
+    # A body can be large: the answer to READ_PIECE holds a megabyte. Return a large body as a
+    # separate buffer, to avoid copying it.
     return [head + body] if len(body) < _COPY_BELOW else [head, body]
 
 
@@ -130,9 +134,10 @@ _ENCODERS: Final[Mapping[FrameType, Callable[[Any], list[Buffer]]]] = {
 
 
 def encode(frame: Frame) -> list[Buffer]:
-    """Return the frame's bytes as a list of buffers. A sealed batch is the last one, not copied.
+    """Encode `frame` as a list of buffers that are to be written in order.
 
-    Raises `LocalProtocolError` for a member that can't be encoded.
+    If the frame carries a sealed batch, the last buffer is that batch itself, not a copy. Raises
+    `LocalProtocolError` if a field of the frame can't be encoded.
     """
     try:
         return _ENCODERS.get(frame.TYPE, _encode_packed)(frame)
@@ -199,7 +204,7 @@ _DECODERS: Final[Mapping[int, Callable[[memoryview], Any]]] = {
 def decode(kind: int, body: memoryview) -> Frame:
     """Decode the body of a frame whose type is known. A sealed batch remains a view of `body`.
 
-    Raises `MalformedFrame`, which names the frame and, if possible, the faulty member.
+    Raises `MalformedFrame`, which names the frame and, if possible, the faulty field.
     """
     try:
         frame: Frame = _DECODERS[kind](body)
@@ -212,10 +217,10 @@ def decode(kind: int, body: memoryview) -> Frame:
 
 
 def check_members(frame: Frame) -> None:
-    """Raise `LocalProtocolError` if a member of `frame` has the wrong type.
+    """Raise `LocalProtocolError` if a field of `frame` has the wrong type.
 
-    Encoding does not check types. The peer would close the connection on receiving such a frame,
-    which would also fail everything else that is in flight.
+    `encode` does not check the types of fields. A peer that received such a frame would close the
+    connection, and so fail all other requests that are in flight.
     """
     try:
         decode(frame.TYPE, memoryview(b"".join(encode(frame)))[HEAD.size :])

@@ -14,7 +14,7 @@ Four frames have a fixed binary layout, because every batch needs them::
               with flag 2 the batch is left out, since the client has it in slot `flags >> 4`
     ACK       u64 number | u64 tag | u16 n | bitmap[n]          empty bitmap: all unsettled messages
 
-The bodies of all other frames are msgpack maps. Unknown members are ignored, so that both sides can
+The bodies of all other frames are msgpack maps. Unknown fields are ignored, so that both sides can
 add new ones. A request has an id that its sender chooses, and is answered by an OK or an ERROR with
 that id. Each request's class says what the OK's `result` is. Publishes and acks are numbered for
 each connection, from 1 without gaps. A RETURN refuses the publish whose number it names.
@@ -96,11 +96,13 @@ class PublishFrame(msgspec.Struct, frozen=True):
     restart: bool
     sealed: Sealed
     due_ms: int = 0
-    """When the messages may first be delivered, or 0 for at once. Send it only to a server whose
-    HELLO has the guarantee `delay`.
+    """The time from which the messages may be delivered, or 0 to deliver them at once. Set it only
+    if the server's HELLO lists `delay` among its `guarantees`.
     """
     transient: bool = False
-    """Asks the server not to store the batch. A server without `takes_transient` ignores this."""
+    """Whether the server should pass the batch on without storing it. The server ignores this
+    unless its HELLO has `takes_transient`.
+    """
 
 
 class ConfirmFrame(msgspec.Struct, frozen=True):
@@ -137,11 +139,13 @@ class Packed(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 FIRST_TRANSIENT_TAG: Final = 1 << 62
-"""The first tag for deliveries of transient batches. It is far above the tags of any engine."""
+"""The first delivery tag for transient batches, which the server passes on without storing them. It
+is far above the tags that the queue engines give to stored batches, so the two never collide.
+"""
 
 LARGEST_NUMBER: Final = (1 << 64) - 1
-"""The largest integer of msgpack. CRL numbers can have 160 bits, so this value also stands for any
-larger CRL number.
+"""The largest integer that msgpack can encode. CRL numbers can have 160 bits, so a larger CRL
+number is sent as this value.
 """
 
 
@@ -152,28 +156,32 @@ class Hello(Packed, frozen=True):
     version: int = 2
     software: str = ""
     now_ms: int = 0
-    """The sender's current time, so that a wrong clock is reported at once."""
+    """The current time of the side that sends this HELLO, so that the other side can report a wrong
+    clock at once.
+    """
     heartbeat_ms: int = 20_000
     max_plaintext: int = 0
     """Server only: the largest plaintext that a batch may have. 0 means `COMMON_PLAINTEXT`."""
     max_publish_window: int = 0
     """Server only: how many of a client's batches may be unconfirmed at a time."""
     guarantees: dict[str, bool] = {}
-    """Server only: which guarantees its engine gives, by name."""
+    """Server only: for each optional feature of a queue engine, such as `delay`, whether the
+    server's engine provides it.
+    """
     crl_number: int = 0
     """Server only: the number of its newest CRL, capped at `LARGEST_NUMBER`."""
     client: str = ""
     """Server only: the client id in the client's certificate."""
     max_payload: int = 0
-    """Server only: the size limit of a large payload, if it has the guarantee `payloads`."""
+    """Server only: the size limit of a large payload, if `guarantees` includes `payloads`."""
     audit_head: TrailHead | None = None
     """Server only: the newest entry of its audit trail that is on disk. If this is set, the client
     may ask for later entries with AUDIT_HEAD.
     """
     takes_crls: dict[str, int] = {}
-    """Server only: the CAs for which it accepts a newer CRL with CRL_PUT, each with the number of
-    the CRL that it has. A CA is named by the first 16 hexadecimal digits of the SHA-256 of its
-    certificate.
+    """Server only: the CAs for which the server accepts a newer CRL through CRL_PUT, each mapped to
+    the number of the server's current CRL. A CA is named by the first 16 hexadecimal digits of the
+    SHA-256 of its certificate.
     """
     takes_alerts: bool = False
     """Server only: whether it supports ALERTS."""
@@ -219,18 +227,21 @@ class Ok(Packed, frozen=True):
     messages before it handles them enforces this limit itself.
     """
     switches: int | None = None
-    """Only in the answer to CONSUME, from an engine with exact counts: the queue's
-    `QueueInfo.switches` before this consumer started.
+    """Only in the answer to CONSUME, from an engine with exact counts: how often the queue's
+    deliveries had switched from one consumer to another (`QueueInfo.switches`) before this consumer
+    started.
 
-    This consumer's first delivery adds one switch, so a later count that is more than one higher
-    reveals another consumer. A consumer that is already there can take messages without adding a
-    switch, so the value is lowered by one if the queue has such a consumer.
+    The client uses this to learn whether it has had the queue to itself. Its own first delivery
+    adds one switch, so a later count that is more than one higher reveals another consumer. If the
+    queue already has a consumer, that consumer can take messages without adding a switch, so the
+    server then reports one less.
     """
     consumed_ms: int = 0
-    """Only in the answer to CONSUME: the broker's start time, if the queue was consumed before it.
+    """Only in the answer to CONSUME: the time at which the broker started, if messages were
+    consumed from the queue before that start. Otherwise 0.
 
-    `switches` counts only from that start. So earlier consumers that it does not reveal may have
-    received messages that were published until then.
+    `switches` counts only from the broker's start. So messages that were published before this time
+    may have gone to other consumers, although `switches` shows none.
     """
     now_ms: int = 0
     """Only in the answer to CONSUME: the broker's current time. It lets the client tell batches
@@ -255,11 +266,11 @@ class Return(Packed, frozen=True):
     code: str
     message: str = ""
     maybe_stored: bool = False
-    """Whether the batch may have been stored all the same. If False, it is in no queue."""
+    """True if the batch may have been stored despite this refusal, False if it is in no queue."""
 
 
 class Dropped(Packed, frozen=True):
-    """From the server: these messages of a transient batch were dropped without being acked."""
+    """From the server: some messages of a transient (unstored) batch were dropped unacked."""
 
     TYPE: ClassVar = FrameType.DROPPED
     batch_id: bytes
@@ -303,12 +314,13 @@ class Declare(Packed, frozen=True):
     TYPE: ClassVar = FrameType.DECLARE
     request: int
     queue: dict[str, Any] | None = None
-    """The members of `QueueSpec`, except `owner` and `inbox`, which the server decides."""
+    """The fields of `QueueSpec`, except `owner` and `inbox`, which the server decides."""
     exchange: dict[str, Any] | None = None
     route: MessageRoute | None = None
-    """Only when declaring the queue for a large payload's chunks: where the payload's manifest will
-    be sent. Before any chunk is sent, the server can then refuse a route that the client may not
-    use or that leads to no queue, and a payload that could never fit its queues.
+    """Only when declaring the queue for a large payload's chunks: the route of the message that
+    will describe the payload (its manifest). This lets the server refuse the payload before any
+    chunk is sent: if the client may not use the route, if the route leads to no queue, or if the
+    payload could never fit those queues.
     """
     reuse: bool = False
     """Only for a reply queue: the server may reuse an idle reply queue instead of making this one.
@@ -371,12 +383,12 @@ class Consume(Packed, frozen=True):
     instance: str = ""
     """An id that identifies one receiver across all its connections."""
     shares: bool = False
-    """Whether the receiver wants only a few messages at a time, and leaves the rest of a batch to
-    other receivers.
+    """Whether the receiver shares work with other receivers. If so, it wants only a few messages of
+    a batch at a time, and the rest of the batch stays available to the others.
     """
     exclusive: bool = False
-    """Whether the consumer must have the queue to itself. Set it only for a server whose HELLO has
-    the guarantee `exclusive`.
+    """Whether the consumer must have the queue to itself. Set it only if the server's HELLO lists
+    `exclusive` among its `guarantees`.
     """
 
 
@@ -402,7 +414,7 @@ class Cancelled(Packed, frozen=True):
 
 
 class Credit(Packed, frozen=True):
-    """Allow the server to deliver `messages` more messages to a consumer. It is not answered."""
+    """Allow the server to deliver `messages` more messages to a consumer. There is no answer."""
 
     TYPE: ClassVar = FrameType.CREDIT
     consumer: int
@@ -431,7 +443,9 @@ class ReadPiece(Packed, frozen=True):
     TYPE: ClassVar = FrameType.READ_PIECE
     request: int
     tag: int
-    """The tag of the manifest's delivery, which this connection must not have settled yet."""
+    """The delivery tag of the payload's manifest. The client must not have settled that delivery
+    yet.
+    """
     piece: int
     """The chunk's number, from 1."""
 
@@ -447,7 +461,8 @@ class Purge(Packed, frozen=True):
 class Peek(Packed, frozen=True):
     """Look at a queue's batches without consuming them.
 
-    The OK's result is a list with a map for each batch, of what can be seen without a key.
+    The OK's result is a list with a map for each batch. The map holds what can be seen of the batch
+    without decrypting it.
     """
 
     TYPE: ClassVar = FrameType.PEEK
@@ -459,7 +474,7 @@ class Peek(Packed, frozen=True):
 
     The first is how many batches to skip. The second is how many maps of the next batch to skip,
     because a batch of dead letters has a map for each reason. The third is that batch's place in
-    the queue, or 0 if it is unknown. If `start` is given, each map in the result has a member
+    the queue, or 0 if it is unknown. If `start` is given, each map in the result has a field
     `next`, which is the `start` that continues after that map.
     """
 
@@ -505,8 +520,8 @@ class DeadRead(Packed, frozen=True):
 class DeadRedrive(Packed, frozen=True):
     """Redrive one dead letter. The OK has no result.
 
-    This is a frame of its own, and not a member of REDRIVE, because an older server would ignore an
-    unknown member and redrive all dead letters.
+    This is a separate frame rather than a field of REDRIVE, because an older server would ignore
+    the unknown field and redrive all dead letters.
     """
 
     TYPE: ClassVar = FrameType.DEAD_REDRIVE
@@ -538,8 +553,9 @@ class List(Packed, frozen=True):
     exact: bool = False
     """Whether to list only the queue whose whole name is `prefix`. Older brokers ignore this."""
     sealed_since_ms: int | None = None
-    """If set, each queue's map also has `oldest_sealed_ms` and `sealed_complete`, which describe
-    its batches that were sealed from this time on. Older brokers add neither.
+    """If set, each queue's map also has the fields `oldest_sealed_ms` and `sealed_complete`. They
+    describe only those of the queue's batches that were sealed at or after this time. Older brokers
+    add neither field.
     """
 
 
@@ -600,12 +616,13 @@ class KeyGet(Packed, frozen=True):
     request: int
     client: str
     awaited: bool = False
-    """If True, the server answers `unavailable` instead of `not-found` for a record that it has
-    lost with its data.
+    """How the server answers if it has lost its data and is waiting for this record to be
+    registered again: `unavailable` if True, and `not-found` if False.
     """
     revoked_ms: int = 0
-    """The date of the latest revocation that the client knows. If a restore from a backup has
-    brought back a group's record from before this date, the server answers `unavailable`.
+    """The time of the latest certificate revocation that the client knows of. A restore from a
+    backup can bring back a group record from before that revocation. The server then answers
+    `unavailable` instead of returning that record.
     """
     known: bytes = b""
     """The SHA-256 of the record that the client already has. If that record is the newest, the
@@ -619,8 +636,9 @@ class CrlGet(Packed, frozen=True):
     TYPE: ClassVar = FrameType.CRL_GET
     request: int
     known: tuple[bytes, ...] = ()
-    """The SHA-256 of each CRL that the client got in earlier answers. If the broker uses or has set
-    aside a further CRL, it answers with that CRL. Older brokers ignore this.
+    """The SHA-256 of each CRL that the client got in earlier answers. If the broker has a CRL that
+    is not in this list, it answers with that CRL, even if it doesn't use that CRL itself yet. Older
+    brokers ignore this.
     """
     only_new: bool = False
     """If True, the result is empty when all CRLs are in `known`. Older brokers ignore this."""
@@ -671,15 +689,15 @@ class RenewalPage(msgspec.Struct, frozen=True):
     last: str = ""
     """The value of `after` that asks for the next page, or empty if this is the last page."""
     answers: tuple[bytes, ...] = ()
-    """The CA's last answers to these holders. A CA that was restored from a backup may no longer
-    have these certificates.
+    """The certificates that the CA last published for the holders whose requests are in this page.
+    They are included because a CA that was restored from a backup may no longer have them.
     """
 
 
 class RenewalPut(Packed, frozen=True):
-    """Publish the CA's renewed certificates for a holder, or its refusal. The OK has no result.
+    """Publish the CA's answer to a renewal request: new certificates for `holder`, or a refusal.
 
-    Only the CA's command ``ciphermq ca renew`` may send this.
+    The OK has no result. Only the CA's command ``ciphermq ca renew`` may send this.
     """
 
     TYPE: ClassVar = FrameType.RENEWAL_PUT
@@ -712,7 +730,7 @@ CLIENT_ALERTS: Final = ("state_directory", "mount", "key_retention", "key_servic
 
 
 class Alerts(Packed, frozen=True):
-    """Report all alerts that need an operator's attention at this client now.
+    """Report the full set of problems at this client that currently need an operator.
 
     The server shows them in its metrics. The OK has no result. Send it only to a server whose HELLO
     has `takes_alerts`.

@@ -74,9 +74,9 @@ class Cmq2Machine:
     def __init__(self, role: Role, scratch: memoryview | None = None) -> None:
         self.role = role
         self.ours = FIRST_STATE[role]
-        """State of the direction in which this side sends."""
+        """The state of this side, which decides which frames it may send."""
         self.theirs = FIRST_STATE[role.peer]
-        """State of the direction in which this side receives."""
+        """The state of the peer, which decides which frames it may send."""
         self.fault: RemoteProtocolError | None = None
         """The error if the peer has broken the protocol, else None. Later bytes are ignored."""
         self._scratch = new_scratch() if scratch is None else scratch
@@ -116,8 +116,8 @@ class Cmq2Machine:
         if kind in _STATE_CHANGING:
             self._note_repeats(frame, self.role)
             self.ours = AFTER_OWN[self.ours, kind]
-            # Our HELLO changes what the peer may send at once. Our CLOSE does not, because the peer
-            # may send more frames before it sees the CLOSE.
+            # Our HELLO changes at once which frames we accept from the peer. Our CLOSE does not,
+            # because the peer may send more frames before the CLOSE reaches it.
             if kind is FrameType.HELLO:
                 self.theirs = AFTER_PEER.get((self.theirs, kind), self.theirs)
             self._note_states()
@@ -188,8 +188,8 @@ class Cmq2Machine:
                 self._body[: self._filled] = scratch[start:end]
                 return
             body = scratch[start:stop]
-            # A batch outlives this call, and the next read overwrites the scratch buffer. So copy
-            # it.
+            # The decoded frame keeps a view of its sealed batch, but the next read overwrites the
+            # scratch buffer. So copy the body of a frame that carries a batch.
             if kind in _CARRY_BATCHES:
                 body = memoryview(bytes(body))
             self._take(kind, body)

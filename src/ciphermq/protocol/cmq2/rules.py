@@ -1,4 +1,4 @@
-"""Which frames each side of a ``cmq/2`` connection may send, when, and how long they may be.
+"""Defines which frames each side of a ``cmq/2`` connection may send, when, and up to what size.
 
 Each direction of a connection has its own state, which changes with the frames sent in it and with
 the other side's HELLO and CLOSE::
@@ -7,8 +7,9 @@ the other side's HELLO and CLOSE::
     server   WAITING ··the client's HELLO··► NEW ──HELLO──► OPEN ──CLOSE──► CLOSED
     either   OPEN ··the other's CLOSE··► CLOSING ──CLOSE──► CLOSED
 
-``CLOSING`` restricts only the side that is in it. Frames may cross, so a side that has sent CLOSE
-must still accept all that the other could have sent before receiving it.
+``CLOSING`` restricts only what the side in that state sends. Frames can pass each other on the
+wire. So a side that has sent CLOSE must still accept every frame that its peer could have sent
+before receiving that CLOSE.
 """
 
 from __future__ import annotations

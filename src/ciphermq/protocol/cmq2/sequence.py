@@ -1,9 +1,9 @@
 """Checks the numbers of publishes and acks, and of their answers.
 
-Publishes and acks are numbered for each connection, from 1 without gaps, so an answer needs only
-a number. Both sides run the same check on each numbered frame: the frame's sender finds its own
-mistakes, and its receiver finds the peer's. So neither side gets an answer to something that it
-never sent.
+Publishes and acks are numbered for each connection, from 1 without gaps, so a CONFIRM or RETURN
+needs only a number to say what it answers. Both sides run the same check on each numbered frame:
+the frame's sender finds its own mistakes, and its receiver finds the peer's. So an answer to a
+publish or ack that was never sent is refused.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from ciphermq.protocol.cmq2.frames import (
 )
 
 _SLOT_SHIFT: Final = 4
-"""The upper four bits of a DELIVER's flags are the number of a slot."""
+"""The position of the cache slot's number in a DELIVER's flags: the upper four bits."""
 _SLOTS: Final = 16
 _MAX_SLOT_BYTES: Final = 8 * limits.MIB
 """Maximum total size of the dead-letter batches that a server caches for one connection."""
@@ -33,15 +33,18 @@ class RepeatedBatches:
     Without this cache, a batch of 1,000 dead letters with 1,000 different reasons would cross the
     connection 1,000 times.
 
-    A DELIVER of a part has a bitmap. The client keeps its batch in a slot that the server chooses,
-    and later DELIVERs name that slot instead of repeating the batch. A connection that gets only
-    whole batches caches nothing. Dead letters from several batches may alternate, so they share
-    slots 1 to 15. The parts of any other batch follow each other, so they only need slot 0.
+    A DELIVER of part of a batch has a bitmap of the messages that it delivers. The client keeps
+    that batch in a numbered slot that the server chooses, and later DELIVERs name the slot instead
+    of repeating the batch. A connection that gets only whole batches caches nothing. Dead letters
+    from several batches may be delivered alternately, so such batches use slots 1 to 15. The parts
+    of any other batch follow each other, so slot 0 is enough for them.
     """
 
     def __init__(self) -> None:
         self._slots: dict[int, Buffer] = {}
-        """The cached batch in each slot. The server keeps the least recently used first."""
+        """The cached batch in each slot. At the server, the dict is ordered from the least to the
+        most recently used slot.
+        """
 
     def encode(self, frame: DeliverFrame) -> list[Buffer]:
         """Encode a DELIVER of a part of a batch, leaving the batch out if the client has it."""
@@ -55,7 +58,7 @@ class RepeatedBatches:
         return encode_deliver(frame, flags | slot << _SLOT_SHIFT)
 
     def _free_slot(self, size: int) -> int:
-        """Return a slot for dead letters, after evicting batches until `size` bytes fit."""
+        """Return a free slot for a dead-letter batch of `size` bytes, evicting others if needed."""
         slots = self._slots
         used = [slot for slot in slots if slot]
         while used and (
@@ -68,7 +71,8 @@ class RepeatedBatches:
     def complete(self, frame: DeliverFrame, flags: int) -> DeliverFrame:
         """Return a received DELIVER with its batch, which comes from the cache if it was left out.
 
-        Raises `MalformedFrame` if a repeat names an empty slot or contains a batch.
+        Raises `MalformedFrame` if the frame has the flag `REPEAT`, but names an empty slot or
+        contains a batch all the same.
         """
         slot = flags >> _SLOT_SHIFT
         if not flags & REPEAT:
