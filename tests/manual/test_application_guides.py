@@ -114,7 +114,7 @@ def test_retries(terminals: Terminals, admin: Any, sender: Any) -> None:
     show, redrive, update = commands("retries")
     terminals.run(update.replace("5", "1"))
     terminals.save("payments.py", PAYMENTS)
-    terminals.save("billing.py", *programs("retries"))
+    terminals.save("billing.py", "\n".join(programs("retries")))
     for card in ("outage", "unknown", "bug"):
         sender.send(card)
     billing = terminals.start("ciphermq run billing:service").shows("charged outage")

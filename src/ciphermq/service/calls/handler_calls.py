@@ -92,6 +92,7 @@ class HandlerCaller(Settler):
         self.on_coroutine: Callable[[], None] = lambda: None
         """Called, in the call's thread, when a handler that looked plain turns out to be async."""
         self._handler = handler
+        self._handler_name = handler.name
         self._database = database
         self._metrics = metrics
         self._isolation = isolation
@@ -166,6 +167,7 @@ class HandlerCaller(Settler):
         A call that gets no connection is repeated while other calls have connections. Otherwise the
         database is unavailable, and a new login decides between a pause and the service's end.
         """
+        self._describe(call)
         call.thread = threading.get_ident()
         try:
             while True:
@@ -182,6 +184,7 @@ class HandlerCaller(Settler):
 
     async def dispatch_async(self, source: CallSource, call: HandlerCall) -> Settlement:
         """Do what `dispatch` does, with `call_async`."""
+        self._describe(call)
         while True:
             try:
                 return await self.call_async(source, call)
@@ -191,6 +194,11 @@ class HandlerCaller(Settler):
                 outage = error
             if not _can_wait(call, outage):
                 await in_thread(self._pause_or_end, call, outage)
+
+    def _describe(self, call: HandlerCall) -> None:
+        """Give the call what its transaction needs to know about the handler."""
+        call.handler_name = self._handler_name
+        call.handler_timeout = self._handler.timeout
 
     def _pause_or_end(self, call: HandlerCall, outage: NoConnection | Requeue) -> NoReturn:
         """Raise `Requeue`, or the error of a new login if that shows that waiting won't help.

@@ -55,6 +55,8 @@ class SqliteDatabase(ServiceDatabase):
         self._writers = WriterQueue()
         self._opened_file: FileIdentity | None = None
         self._handlers = HandlerQueue()
+        self._slow_queues: set[str] = set()
+        """The queues whose handlers have been warned of for holding the write lock."""
 
     @abstractmethod
     def _file(self) -> Path:

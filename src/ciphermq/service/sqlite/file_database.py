@@ -21,6 +21,7 @@ from ciphermq.errors import InboxError, UsageError
 from ciphermq.service.database import HAS_SQLITE_STATE, SharedTransaction, cancellable
 from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async
 from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
+from ciphermq.service.sqlite.lock_watch import WriteLockWatch
 
 
 class SqliteFileDatabase(SqliteDatabase):
@@ -82,6 +83,7 @@ class SqliteFileDatabase(SqliteDatabase):
             _guarding(db) as guard,
             cancelling(db) as cancel,
             cancellable(call, cancel),
+            WriteLockWatch(call, self._slow_queues),
         ):
             yield (shared := SqliteSharedTransaction(self, db, guard))
             work.keep_first(shared.count)

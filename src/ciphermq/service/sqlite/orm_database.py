@@ -58,6 +58,7 @@ from ciphermq.service.sqlite.alchemy_locking import prepare_engine
 from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async, rows_as_tuples
 from ciphermq.service.sqlite.file_identity import FileIdentity, renew_stale_pool
 from ciphermq.service.sqlite.guard import SqliteGuard, cancelling, guarding
+from ciphermq.service.sqlite.lock_watch import WriteLockWatch
 
 _DISK_FAILED: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
 
@@ -137,6 +138,7 @@ class SqliteOrmDatabase(SqliteDatabase):
                 self._begun(connection, with_entry) as guard,
                 cancelling(sqlite_connection(connection)) as cancel,
                 cancellable(call, cancel),
+                WriteLockWatch(call, self._slow_queues),
             ):
                 yield (shared := _OrmSharedTransaction(self, borrowed, guard))
                 work.keep_first(shared.count)

@@ -50,6 +50,10 @@ class HandlerCall:
     """Cancels an async call. The client's event loop calls this function at the timeout."""
 
     # A service sets these attributes.
+    handler_name = ""
+    """The name of the handler's function, for the log."""
+    handler_timeout = 0.0
+    """The handler's timeout in seconds, for which the database must let the transaction last."""
     waiting_for_slot = False
     """Whether the call waits for one of the slots that several handlers share."""
     in_transaction = False
