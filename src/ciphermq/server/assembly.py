@@ -40,8 +40,8 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
     """
     check_cluster_extension(settings)
     shares_crls = _shares_crls(settings)
-    # A server that shares CRLs may find newer ones in the database, so it checks their dates later,
-    # after it has read them.
+    # A server that shares CRLs with other servers may find newer ones in the database. So an
+    # expired CRL is no error yet: the server checks the dates after it has read the database.
     check_dates(settings, config, lists=not shares_crls)
     lender = SpaceLender()
     catalog = configured_catalog(settings, free_space=lender)
@@ -103,7 +103,8 @@ def _engine_parts(settings: ServerSettings, catalog: Catalog, lender: SpaceLende
     file = MoveFile(storage.move_path)
     try:
         file.server_starts(kind)
-    # Only log the error: a server with a full disk must start, so that clients can receive.
+    # If the file that records a move between engines can't be written, only log the error. A server
+    # with a full disk must still start, so that clients can receive.
     except OSError as error:
         _log.error("the note of the move can't be changed", reason=str(error))
     note = file.read()

@@ -45,8 +45,8 @@ _READS: Final[Mapping[FrameType, str]] = {
 }
 """The audit event for each request that only reads. These are recorded for administrators only.
 
-A program may send such requests every second, so repeated entries are summed up, as they are for
-any client.
+A program may send such requests every second, so beyond a rate limit they are only counted, as
+they are for any client.
 """
 
 
@@ -74,8 +74,9 @@ def record_end(
 def already_there(context: ServerContext, frame: Request) -> bool:
     """Return whether a request changes nothing that is worth an audit entry.
 
-    That is so if it declares something that exists, as programs do at each start, or if it only
-    takes a reply queue that the server has kept for reuse, or hands one back.
+    That is the case if the request declares something that exists, as programs do at each start. It
+    is also the case if the request only reuses a reply queue that the server has kept, or returns
+    such a queue for reuse.
     """
     if isinstance(frame, Delete):
         return frame.reuse and context.reply_queues.keeps(frame.queue or "")

@@ -11,8 +11,8 @@ from ciphermq.server.engine.interface import Engine
 MAX_PENDING_BYTES: Final = 64 * limits.MIB
 """Maximum published bytes, over all connections, that are not yet on disk.
 
-Above this limit the broker stops reading from publishers. It is the size of eight journal writes,
-and a fast disk needs about 10 ms for each.
+Above this limit the broker stops reading from publishers. The limit is the size of eight of the
+journal's largest writes, each of which takes about 10 ms on a fast disk.
 """
 
 

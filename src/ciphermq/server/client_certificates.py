@@ -38,18 +38,19 @@ Beyond this limit, the client that has been disconnected for longest is forgotte
 """
 
 RETIRED_AFTER_MS: Final = 7 * dates.DAY_MS
-"""A client that has not renewed its certificate this long after the expiry counts as retired.
-Otherwise its alert would never end."""
+"""A client counts as retired if it is not connected, and its certificate expired this long ago
+without a renewal. Its certificate is then no longer monitored, or the alert for it would never end.
+"""
 
 _AUTOMATED_MS: Final = 2 * dates.DAY_MS
 """Certificates with a shorter lifetime than this get no expiry warning.
 
-Programs renew such certificates, and connections outlive them, so the broker sees expired ones
-although all is well.
+Programs renew such short-lived certificates automatically, and a connection can stay open after its
+certificate was renewed. So the broker sees expired certificates although all is well.
 """
 
 _ALERT_MS: Final = 14 * dates.DAY_MS
-"""How long before an expiry the alert rules fire."""
+"""How long before a certificate's expiry the Prometheus alert rules fire."""
 
 _CHECK_SECONDS: Final = 60.0
 _CATALOG_WAIT: Final = 2.0
@@ -85,7 +86,7 @@ class CertificateDates(NamedTuple):
 
     @property
     def warn_from_ms(self) -> float:
-        """When warnings begin, by the rule of `dates.certificate_warning`."""
+        """When the warnings about this certificate's expiry begin, or infinity if it gets none."""
         lifetime_ms = self.not_after_ms - self.not_before_ms
         if lifetime_ms < _AUTOMATED_MS:
             return math.inf
@@ -113,9 +114,10 @@ class _Presented:
     connections: int = 0
     connected_ms: int = 0
     was_shown: bool = True
-    """False for a certificate that the CA has renewed, but the client has not connected with.
+    """Whether the client has connected with this certificate.
 
-    The client's key record then still expires with the old certificate.
+    This is False for a renewal that the CA has issued, but that the client has not used yet. The
+    client's key record then still expires with the old certificate.
     """
 
 
@@ -184,7 +186,7 @@ class ClientCertificates:
         """The clients in `_presented` without a connection, the longest disconnected first."""
         self._keys: dict[str, KeyDates] = {}
         self._published: dict[bytes, CertificateDates] = {}
-        """The certificates that the CA has renewed at a client's or server's request, by public
+        """The renewed certificates that the CA has published for clients and servers, by public
         key.
         """
         self._reading: asyncio.Task[None] | None = None
@@ -291,7 +293,8 @@ class ClientCertificates:
     def _renewed(self, presented: _Presented) -> _Presented:
         """Replace a disconnected client's certificate with its renewal, if the CA has issued one.
 
-        Such a client is either at another server, or will fetch the renewal when it returns.
+        Such a client is either connected to another server, or will fetch the renewal when it
+        returns.
         """
         new = self._published.get(presented.certificate.subject_key)
         if presented.connections or new is None or not new.renews(presented.certificate):
@@ -369,8 +372,9 @@ def _in_use(
         yield recorded
     for each in presented:
         # A running client loads a renewed certificate and registers its key record again, but keeps
-        # its connection. So the old certificate counts as in use only if it connected after that
-        # registration, which means that another machine still has it.
+        # the connection that it made with the old certificate. So the old certificate counts as in
+        # use only if a connection was made with it after that registration. That means that another
+        # machine still has it.
         replaced = recorded.renews(each.certificate, any_key=any_key)
         if not replaced or each.connected_ms > key.entry.stored_ms:
             yield each.certificate

@@ -30,7 +30,9 @@ from ciphermq.transport.tls_connection import TlsConnection
 
 _OUTAGE_INTERVAL: Final = 0.25
 _CATALOG_INTERVAL: Final = 3.0
-"""While the catalog is down, a client is asked to reconnect at most once in this many seconds."""
+"""While this server can't use the catalog but another server can, a refused client is asked to
+reconnect at most once in this many seconds.
+"""
 _MIN_CLOSE_DELAY: Final = 0.25
 _MAX_CLOSE_DELAY: Final = 4.0
 _NO_CATALOG: Final = "this server can't use the database, and another server can"
@@ -46,7 +48,9 @@ class ClientFailover:
         self._health = health
         self._outage_since: float | None = None
         self._unserved: set[str] = set()
-        """The clients that have got `Unavailable` since the last check of the catalog."""
+        """The clients whose requests were refused with `Unavailable` since the last check of the
+        catalog.
+        """
         context.refusal_observers.append(self._note_refusal)
 
     def start_session(self, connection: TlsConnection, client: str) -> None:
@@ -59,8 +63,8 @@ class ClientFailover:
     def _close_delay(self) -> float | None:
         """Return how long to wait before closing a connection, or None if there is no outage.
 
-        The delay is short at first, so that an older client, which picks a server at random, tries
-        about ten servers in five seconds.
+        The delay is short at the beginning of an outage. An older client picks a server at random,
+        and the short delay lets it make about ten attempts in five seconds.
         """
         if self._outage_since is None or self._health.outage() is None:
             return None
@@ -93,7 +97,10 @@ class ClientFailover:
             self._unserved.add(client)
 
     async def watch_catalog(self) -> None:
-        """Until cancelled, send refused clients away if only other servers can use the catalog."""
+        """Ask refused clients to reconnect if this server can't use the catalog but another can.
+
+        Runs until cancelled.
+        """
         while True:
             await asyncio.sleep(_CATALOG_INTERVAL)
             if self._unserved and await self._health.lacks_catalog_alone():

@@ -30,8 +30,8 @@ _NAME: Final = "cluster"
 class EngineParts(NamedTuple):
     """A server's engine, and the optional parts that the cluster extension adds to it.
 
-    `move` brings in the queues from the engine that the server used before: its journal, or
-    RabbitMQ.
+    `move` transfers the queues from the engine that the server used before, which is either its own
+    journal or RabbitMQ.
     """
 
     engine: Engine
@@ -59,9 +59,10 @@ class ClusterExtension(Protocol):
         limits: BrokerLimits,
         note: MoveNote | None,
     ) -> EngineParts:
-        """Build the configured engine, and the move between engines if `note` has one unfinished.
+        """Build the configured engine, and a move of the queues to it if `note` calls for one.
 
-        `embedded` is the engine of this server's journal. Nothing is started.
+        `note` is the recorded state of the last move between engines. `embedded` is the engine that
+        uses this server's own journal. Nothing is started.
         """
 
     def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:

@@ -18,7 +18,10 @@ class ClusterMonitor(Protocol):
         """A name that all servers of this cluster have, and no other server."""
 
     def shared_batches(self, queue: str) -> int:
-        """Return how much of a queue's `messages_ready` is shared, so that all servers count it."""
+        """Return the part of a queue's `messages_ready` that is in RabbitMQ.
+
+        Every server of the cluster includes that part in its own count.
+        """
 
     def warnings(self) -> list[str]:
         """Return a sentence for each fault that an operator must correct."""

@@ -14,9 +14,9 @@ from ciphermq.transport.frame_connection import FrameConnection
 class ConfirmBatcher:
     """Confirms a connection's publishes, or its acks.
 
-    A CONFIRM covers all numbers up to its own, so it can only go as far as the first number that is
-    not settled yet, which means that its frame's outcome is still open. Everything settled within
-    one iteration of the event loop shares one frame.
+    A CONFIRM covers all frame numbers up to its own. So it must stop before the first frame whose
+    outcome is still open. All frames that are settled within one iteration of the event loop share
+    one CONFIRM.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class ConfirmBatcher:
         self._due = False
 
     def settle(self, number: int, *, confirmed: bool = True, urgent: bool = False) -> None:
-        """Note that frame `number` is done; `confirmed` is false if a RETURN has answered it.
+        """Note that frame `number` is done. Pass ``confirmed=False`` if it was refused (RETURN).
 
         With `urgent`, the CONFIRM is written at once, unless other numbers are waiting that could
         share it.

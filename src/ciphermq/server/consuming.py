@@ -89,7 +89,9 @@ class ConsumerHandler:
         self._full = False
         self._starting = 0
         self._switches: dict[int, int] = {}
-        """Each new consumer's value for `Ok.switches`, stored until its CONSUME is answered."""
+        """For each new consumer, how often its queue had changed consumers before (`Ok.switches`).
+        The count is kept until the consumer's CONSUME is answered.
+        """
         self.consumers: dict[int, ListedConsumer] = {}
         self._ended = False
         self.stopping = False
@@ -191,7 +193,10 @@ class ConsumerHandler:
     # --- consumers --------------------------------------------------------------------------
 
     async def consume(self, frame: Consume) -> int:
-        """Start a consumer; return its number. Its deliveries wait until `consumer_confirmed`."""
+        """Start a consumer; return its number.
+
+        Its deliveries are buffered until `consumer_confirmed` is called.
+        """
         context = self._context
         self._require_consume(frame.queue)
         if len(self.consumers) + self._starting >= limits.MAX_CONSUMERS_PER_CONNECTION:
@@ -229,10 +234,10 @@ class ConsumerHandler:
             self._early.pop(number, None)
             self._require_consume(frame.queue)
         if before is not None:
-            # `switches` counts how often the queue's deliveries went to a different consumer, which
-            # tells a receiver whether it has the queue to itself. Report one fewer if the queue has
-            # a consumer already, because that consumer may go on taking messages without raising
-            # the count.
+            # `switches` counts how often the queue's deliveries went to a different consumer. A
+            # receiver compares this count with later ones, to learn whether it has the queue to
+            # itself. A consumer that is already there may go on taking messages without raising the
+            # count. So report one fewer in that case, which makes the receiver see a difference.
             self._switches[number] = before.switches - bool(before.switches and before.consumers)
         return number
 
@@ -242,7 +247,7 @@ class ConsumerHandler:
         self._context.access.require(self._client, Action.CONSUME, self._context.queue(queue))
 
     def _is_undecided(self, queue: str) -> bool:
-        """Whether the client is refused a group's queue while the group's members are unknown."""
+        """Whether the client is refused a group's queue only because the members can't be read."""
         return self._context.keys.members_unknown(queue) and not self._may_consume(queue)
 
     def _may_consume(self, queue: str) -> bool:
@@ -255,9 +260,10 @@ class ConsumerHandler:
         """
         for consumer in self.consumers.values():
             if self._is_undecided(consumer.queue):
-                # The group's members can't be read now, so the refusal may be temporary. Cancelling
-                # a consumer would end its receiver for good. So we close the connection: the client
-                # then consumes again as soon as it can, perhaps at another server.
+                # The members of the group that owns this queue can't be read now, so the refusal
+                # may be temporary. Cancelling the consumer would end its receiver for good. So we
+                # close the connection instead: the client then consumes again as soon as it can,
+                # perhaps at another server.
                 self.end()
                 self._connection.close(str(_members_unknown(consumer.queue)), Unavailable.code)
                 return
@@ -416,7 +422,8 @@ class ConsumerHandler:
     def _settle_transient(
         self, tag: int, bits: Bitmap | None, error: MessageDropped | None
     ) -> SentDelivery | None:
-        # An unknown delivery is settled already, or belongs to another connection.
+        # Skip a delivery that this connection doesn't have: it is settled already, or belongs to
+        # another connection.
         if tag in self._held:
             self._context.transient.settle(tag, bits, error)
         return self._settle(tag, bits)
@@ -443,7 +450,9 @@ class ConsumerHandler:
     def _forget(self, *tags: int) -> None:
         """Forget these deliveries. If too many were unacked until now, resume delivering."""
         for tag in tags:
-            if tag >= FIRST_TAG:  # Only the unsettled messages of a transient delivery are dropped.
+            # This delivery bypassed the disk (it is transient), so it can't be requeued. Drop those
+            # of its messages that are still unsettled.
+            if tag >= FIRST_TAG:
                 self._context.transient.settle(tag, None, MessageDropped(_STOPPED))
             del self._held[tag]
         if self._full and len(self._held) < limits.MAX_UNACKED_BATCHES:
@@ -463,8 +472,8 @@ def _bits(data: bytes) -> Bitmap | None:
 def _instance(frame: Consume) -> str:
     """Return the id of the receiver that consumes.
 
-    Clients of 2.0.0a1 or older don't send this id. The consumer names that they generate are
-    unique, so such a name is used instead.
+    Clients of 2.0.0a1 or older don't send this id. But the consumer names that they generate are
+    unique, so a generated name serves as the id.
     """
     made_up = frame.name if frame.name.startswith("receiver-") else ""
     return (frame.instance or made_up)[: limits.MAX_NAME]

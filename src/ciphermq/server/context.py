@@ -41,10 +41,10 @@ from ciphermq.server.transient import TransientQueues
 from ciphermq.transport.tls_connection import TlsConnection
 
 RECHECK_SLICE: Final = 64  # limit
-"""Connections that are checked against new certificate files before the check yields to the event
-loop.
+"""After the certificate files or the access rules have changed, all connections are checked again.
+The check yields to the event loop after this many connections.
 
-Each connection takes 2 µs, or 0.4 ms if the CA was replaced.
+Checking a connection's certificate takes 2 µs, or 0.4 ms if the CA was replaced.
 """
 
 
@@ -129,14 +129,15 @@ class ServerContext:
             observer(client, error)
 
     def queue(self, name: str) -> Resource:
-        """Return the queue as a resource for `access`; an unknown one has no owner."""
+        """Describe a queue for the access check. A queue that doesn't exist has no owner."""
         if (payload := parse_queue(name)) is not None:
             return Resource(ResourceKind.PAYLOAD, name, payload[0])
         info = self.engine.queue(name)
         if info is not None:
             return self.resource(info.spec)
-        # A sender may be deployed before the subscriber has created its topic queue. Treating the
-        # name as an inbox gives that sender `Unroutable`, not `AccessRefused`.
+        # A service that subscribes to a topic creates a queue for it when it starts, but a sender
+        # may be deployed before that. Treat the missing queue as the subscriber's inbox, so that
+        # the sender gets `Unroutable`, and not `AccessRefused`.
         if (subscriber := topic_subscriber(name)) is not None:
             return Resource(ResourceKind.INBOX, name, subscriber)
         # A dead-letter queue is only created with its first dead letter. Until then we use the
@@ -145,7 +146,7 @@ class ServerContext:
         return Resource(ResourceKind.QUEUE, name, "" if source is None else source.spec.owner)
 
     def resource(self, spec: QueueSpec) -> Resource:
-        """Return an existing queue as a resource for `access`."""
+        """Describe an existing queue for the access check."""
         if (payload := parse_queue(spec.name)) is not None:
             return Resource(ResourceKind.PAYLOAD, spec.name, payload[0])
         if topic_subscriber(spec.name) == spec.owner:
@@ -157,7 +158,7 @@ class ServerContext:
         return Resource(ResourceKind.INBOX, spec.name, spec.owner)
 
     async def queue_to_declare(self, name: str, client: str) -> Resource:
-        """Return a queue that `client` wants to declare, as a resource for `access`.
+        """Describe a queue that `client` wants to declare, for the access check.
 
         Raises `AccessRefused` if no client may declare it.
         """
@@ -165,8 +166,9 @@ class ServerContext:
         if info is not None and info.spec.inbox:
             return self.resource(info.spec)
         if info is not None and topic_subscriber(name) not in (None, info.spec.owner):
-            # The name has the form of a subscriber's topic queue, but an older release let another
-            # client declare it. So it stays a plain queue.
+            # The name has the form that is reserved for a subscriber's topic queue, but an older
+            # release let another client declare it. So treat it as an ordinary queue of that
+            # client.
             return self.resource(info.spec)
         resource = queue_to_declare(name, client)
         if info is None and await self.keys.registered(name):
@@ -180,7 +182,7 @@ class ServerContext:
         return resource
 
     def exchange(self, name: str) -> Resource:
-        """Return the exchange as a resource for `access`."""
+        """Describe an exchange for the access check."""
         if not name:
             return DEFAULT_EXCHANGE
         spec = self.engine.exchange(name)
@@ -206,5 +208,5 @@ class ServerContext:
 
 
 def exchange_resource(spec: ExchangeSpec) -> Resource:
-    """Return an exchange as a resource for `access`."""
+    """Describe a declared exchange for the access check."""
     return Resource(ResourceKind.EXCHANGE, spec.name, spec.owner)

@@ -2,7 +2,7 @@
 
 When certificates renew themselves (self-renewal), every CRL arrives from a client or another
 server, so losing the cache would lose revocations. The cache therefore has a copy outside the data
-directory, beside the copy of the marker file.
+directory.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ def _read(paths: Iterable[Path], verifier: ChainVerifier) -> list[RevocationList
 def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
     """Write `crls` to the first path in `copies` that can be written.
 
-    If no path can be written, the data directory's marker file has no copy either, and the broker
-    has already warned of that at its start.
+    A failure is only logged. If none of the paths can be written, the broker has already warned of
+    that at its start, because it keeps a copy of its marker file in the same places.
     """
     for path in copies:
         try:
@@ -83,9 +83,10 @@ def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
 
 
 def write_set_aside(cache: Path, copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
-    """Store the CRLs that are not in use, but whose revocations `crls` include (`set_aside`).
+    """Store the CRLs that are kept but not in use, such as CRLs that are dated in the future.
 
-    Raises `IdentityError`.
+    They are listed in the `set_aside` of the `crls` in use, and their revocations apply too. Raises
+    `IdentityError`.
     """
     if aside := [each for crl in crls for each in crl.set_aside]:
         write_copy([postdated_path(path) for path in copies], aside)
@@ -113,8 +114,8 @@ def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> Non
     use_cached_crls(verifier, cache, copy_paths(settings, config))
     if verifier.revocation_lists is not before:
         crl_file.write(target, verifier.revocation_lists)
-    # Earlier releases refuse a backup that contains this file. So we write it only if a CRL that is
-    # not in use revokes further certificates.
+    # Earlier releases refuse a backup that contains the file of CRLs that are kept but not in use.
+    # So we write that file only if such a CRL revokes further certificates.
     if aside := [
         each
         for crl in verifier.revocation_lists

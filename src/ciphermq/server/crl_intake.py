@@ -75,7 +75,8 @@ class CrlIntake:
     async def _adopt(self, client: str, crl: RevocationList) -> bool:
         if not await self._tls.adopt([crl], client=client, store=self._store):
             return False
-        if crl.grace_days is not None:  # with self-renewal, every CRL comes this way
+        # The CRL says that certificates renew themselves, so CRLs normally come from clients.
+        if crl.grace_days is not None:
             _log.info("a newer CRL is in use", client=client, number=crl.number)
         else:
             _log.warning(

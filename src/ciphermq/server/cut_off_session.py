@@ -14,8 +14,8 @@ from ciphermq.server.session import Session
 from ciphermq.transport.frame_connection import FrameConnection
 
 _NO_QUEUES: Final = "the server is cut off from RabbitMQ; its log and /health/ready have the reason"
-"""The reason that clients get. It is the same for all causes, because a client doesn't need the
-address of a RabbitMQ node.
+"""The reason that clients get while the server is cut off from RabbitMQ. It is the same for all
+causes, because a client doesn't need the address of a RabbitMQ node.
 """
 
 _LOCAL: Final = frozenset(
@@ -31,7 +31,9 @@ _LOCAL: Final = frozenset(
         FrameType.STATUS,
     }
 )
-"""The frames that this server can handle by itself, so a client that sends them may stay."""
+"""The frames that a server can handle even while it is cut off from RabbitMQ. A client that sends
+only these may stay connected.
+"""
 _FOR_THE_CATALOG: Final = frozenset(
     {
         FrameType.KEY_GET,
@@ -44,10 +46,10 @@ _FOR_THE_CATALOG: Final = frozenset(
         FrameType.UPDATE,
     }
 )
-"""The frames that need the catalog.
+"""The frames that need the catalog, but no queue.
 
-They are handled, but the client is still sent to another server, because the network fault that cut
-off RabbitMQ may make them fail or hang too.
+A server that is cut off from RabbitMQ handles them, but still sends the client to another server.
+The network fault that cut off RabbitMQ may make these requests fail or hang too.
 """
 
 

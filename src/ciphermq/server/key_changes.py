@@ -11,7 +11,7 @@ import asyncio
 from typing import Final
 
 EVERYTHING: Final = ""
-"""The name for a change that may concern any key record."""
+"""The name that stands for all key records, for a change that may concern any of them."""
 
 _MAX_NAMES: Final = 1000
 """With more unread changes than this, all key records are read again."""
@@ -57,8 +57,8 @@ class UnreadChanges:
 
     def failed(self, name: str) -> bool:
         """Note that a key record could not be read; return whether this is the first failure."""
-        # Move the name to the end, so that a damaged record doesn't block the reading of the
-        # others.
+        # Move the name to the end of the unread ones, so that a damaged record doesn't block the
+        # reading of the others.
         if (number := self._unread.pop(name, None)) is None:
             number = self._notices = self._notices + 1
         self._unread[name] = number

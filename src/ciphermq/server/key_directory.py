@@ -57,8 +57,9 @@ The version stays in the catalog, so that no earlier record of that name is acce
 nobody else can declare the group's queue.
 """
 
-# A notice to other servers is a group's name, or begins with one of these prefixes. Older servers
-# take a prefixed notice for a group's name, find no such group, and ignore the notice.
+# Servers of a cluster send each other notices of changes. A notice is the name of a changed group,
+# or begins with one of these prefixes. An older server mistakes a prefixed notice for a group's
+# name, finds no such group, and ignores the notice.
 _KEY_NOTICE: Final = "key "
 """The prefix of a notice that a client has registered a key record. The client's name follows."""
 _CRL_NOTICE: Final = "crl "
@@ -167,8 +168,9 @@ class KeyDirectory:
         Returns whether the record is now stored.
 
         A thief of the client's former key may have signed a record with the highest possible
-        version, which would block the name for good. The version in the catalog can only rise, so
-        afterwards it is higher than the version inside the record.
+        version, which would block the client's name for good. The catalog only accepts rising
+        versions, so the new record is stored under the next catalog version. That is then higher
+        than the version inside the record.
         """
         stored = await self._catalog.get_key(client)
         if stored == record:
@@ -287,8 +289,9 @@ class KeyDirectory:
                 stored = await self._catalog.group_versions()
                 for group in stored.keys() | self._groups.keys():
                     known = self._groups.get(group)
-                    # A deleted group keeps its row in the catalog, but is not in memory. Comparing
-                    # with the previous round makes us read that row only once.
+                    # A deleted group keeps its row in the catalog, but is not in memory. So for
+                    # such a group, compare with the version from the previous comparison. Otherwise
+                    # its row would be read again each time.
                     if stored.get(group) != (known.version if known else before.get(group)):
                         self._unread.add(group)
                 before = stored
@@ -408,9 +411,10 @@ class KeyDirectory:
     ) -> bool:
         """Replace the stored record `expected` with a verified one; return whether that worked.
 
-        A group's version is a timestamp. A thief may have signed a version far in the future, and
-        that must not block the name after the group is deleted. The version in the catalog can only
-        rise, so in this case it ends up higher than the version inside the record.
+        A group record's version is a timestamp. A thief may have signed a version far in the
+        future, and that must not block the group's name after the group is deleted. The catalog
+        only accepts rising versions, so in this case the record is stored under the next catalog
+        version, which is higher than the version inside the record.
         """
         group = new.group
         try:
@@ -435,7 +439,8 @@ class KeyDirectory:
             # Read only the version, so that a record that can't be decrypted can still be deleted.
             while (version := (await self._catalog.group_versions()).get(group)) is not None:
                 if (known := self._groups.get(group)) is not None:
-                    # A database failover may have lost the version that this server knows.
+                    # A database failover may have lost the newest version that this server has
+                    # seen, so use the higher of the two.
                     version = max(version, known.version)
                 # If another server has just stored a newer record, try again.
                 with suppress(KeyRecordRolledBack), self._writing(group):

@@ -40,7 +40,7 @@ Further lines are dropped and counted.
 """
 
 LOG_NOTES: Final = 65_536  # limit
-"""Maximum waiting log lines about individual messages.
+"""Maximum log lines about individual messages that may wait to be written.
 
 Further lines are dropped and counted. The limit covers one second at full speed, and takes 30 MB at
 most.
@@ -132,8 +132,7 @@ class _QuietRotatingFile(RotatingFileHandler):
         self._period = self._period_of(path.stat().st_mtime)
 
     def shouldRollover(self, record: logging.LogRecord) -> bool:  # noqa: N802
-        """Whether the file is full, or its hour or day is over (in UTC, like the times in its
-        lines)."""
+        """Whether the file is full, or the hour or day that it covers is over (in UTC)."""
         self._follow_path()
         period = self._period_of(record.created)
         over, self._period = period > self._period, max(period, self._period)
@@ -174,7 +173,8 @@ class _Listener(QueueListener):
         self.front.notes_written += len(getattr(record, NOTES, ()))
 
     def enqueue_sentinel(self) -> None:
-        # Use a blocking put, because with a slow disk the queue may be full at first.
+        # The base class would raise if the queue is full, which it may be when the disk is slow. So
+        # use a blocking put.
         self.queue.put(None)
 
 
@@ -212,8 +212,10 @@ class Logging:
         }
 
     def stop(self) -> None:
-        """Write the waiting lines, close the files and restore the loggers. May be called
-        repeatedly."""
+        """Write the waiting lines, close the files and restore the loggers.
+
+        This may be called repeatedly.
+        """
         if self._front not in self._root.handlers:
             return
         self.message_log.flush()
@@ -227,8 +229,7 @@ class Logging:
 
 
 def start_logging(settings: LoggingSection, *, console: TextIO | None = None) -> Logging:
-    """Start logging as configured, with the text for people on `console` (by default standard
-    error).
+    """Start logging as configured. Readable text goes to `console`, by default standard error.
 
     Raises `ConfigError` if the directory can't be written.
     """

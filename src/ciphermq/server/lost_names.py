@@ -35,26 +35,28 @@ from ciphermq.server.engine.interface import Engine
 from ciphermq.server.storage.names import RECOVERY, NameList, read_names, write_names
 
 RECOVERY_PERIOD: Final = 30 * limits.DAY  # limit
-"""How long a broker that has lost its data reserves its former queues' and exchanges' names.
+"""How long a broker that has lost its data reserves the names of its former queues and exchanges
+for their owners.
 
 A group's key record is valid for the same time, so its owner must connect within this period
 anyway.
 """
 
 UNKNOWN_NAME_WAIT: Final = 3600  # limit
-"""How long a broker tells clients to retry when a queue or exchange is missing, if it has lost both
-its data and its list of their names.
+"""A broker that has lost both its data and its list of queues and exchanges can't tell which names
+will come back. For this many seconds, it tells clients to retry whenever a queue or exchange is
+missing.
 
 Afterwards a mistyped name gets its usual error again.
 """
 
 _COMPARE_INTERVAL: Final = 10.0
-"""Seconds between updates of the saved list of queues and exchanges. These updates add what other
-servers of a cluster have declared.
+"""Seconds between regular updates of the saved list of queues and exchanges. The regular updates
+add what other servers of a cluster have declared.
 """
 _PAUSE_FACTOR: Final = 20
-"""After each update of the list of names, pause this many times as long as building it took, so
-that the updates use little of the event loop's time.
+"""After each update of the saved list of queues and exchanges, pause for this multiple of the time
+that building the list took. So the updates use little of the event loop's time.
 """
 
 Kind = Literal["queue", "exchange"]
@@ -76,8 +78,9 @@ class LostNames:
         self._audit = audit
         self._now_ms = now_ms
         self.store_id = ""
-        """An id that tells clients of a loss of data. It changes when all queues or all key records
-        are lost, and with `note_loss`.
+        """The id by which clients recognise the broker's stored data. A change tells them that data
+        was lost. The id changes when all queues or all key records are lost, and when `note_loss`
+        is called.
         """
         self._suffix = ""
         self.has_group: Callable[[str], bool] = lambda _: False
@@ -160,7 +163,9 @@ class LostNames:
             )
         if client == owner or access.is_administrator(client) or access.has_rules(client):
             return
-        if access.has_rule_to_declare(client, kind, name):  # this is a rule with `keep_ownership`
+        # The client has a rule that allows this declaration, but that `has_rules` doesn't count,
+        # because it sets `keep_ownership`.
+        if access.has_rule_to_declare(client, kind, name):
             return
         if owner is not None:
             raise AccessRefused(
@@ -174,10 +179,10 @@ class LostNames:
             )
 
     async def make_way(self, name: str) -> None:
-        """Delete a queue that has taken the name of a client or group which now registers.
+        """Delete an ordinary queue that has taken the inbox name of a registering client or group.
 
-        This only happens if the broker has lost its list of names too. With the list, it would have
-        refused to declare that queue.
+        Such a queue can only exist if the broker has lost both its data and its list of names. With
+        the list, the broker would have refused to declare that queue.
         """
         awaited, info = self._recovery(), self._engine.queue(name)
         if awaited is None or awaited.complete or info is None or info.spec.inbox:
@@ -211,7 +216,11 @@ class LostNames:
     # --- waiting --------------------------------------------------------------------------------
 
     def deferred(self, client: str, wanted: Header | frames.Request, error: Refused) -> Refused:
-        """Return `Unavailable` if a lost queue or exchange caused `error`, or else `error`."""
+        """Return the error to send for a refused request, while the broker recovers from a loss.
+
+        If `error` was caused by a lost queue or exchange that is expected to come back, the result
+        is `Unavailable`, so that the client retries. Otherwise it is `error`.
+        """
         awaited = self._recovery()
         if awaited is None or not isinstance(error, NotFound | Unroutable | AccessRefused):
             return error
@@ -234,7 +243,7 @@ class LostNames:
     def _should_wait(self, awaited: NameList, client: str, kind: Kind, name: str) -> bool:
         """Whether `client` should wait for a missing queue or exchange to be declared again.
 
-        It never waits for a queue or exchange that it must declare itself.
+        The client never waits for a queue or exchange that it must declare itself.
         """
         if kind == "queue" and name in awaited.inboxes:
             return True
@@ -248,10 +257,10 @@ class LostNames:
     # --- the list -------------------------------------------------------------------------------
 
     async def keep_list(self, paths: Sequence[Path]) -> None:
-        """Keep two lists of names up to date on the disk, until cancelled.
+        """Keep two lists of queue and exchange names up to date on the disk, until cancelled.
 
-        The list of all names goes to one of `paths`, and the list of names that are reserved after
-        a loss into the data directory.
+        The list of all names is written to one of `paths`. After a loss of data, the list of names
+        that are still reserved is written to the data directory.
         """
         loop = asyncio.get_running_loop()
         written: list[NameList | None] = [None, None]
@@ -271,8 +280,8 @@ class LostNames:
                         await in_thread(write_names, places, names)
                     written[index] = names
                 except OSError as error:
-                    # If no directory is writable, the broker has already warned that it can't copy
-                    # its marker file.
+                    # Don't warn if none of the directories is writable. The broker has already
+                    # warned of that, because it keeps a copy of its marker file in the same places.
                     if not failed and error.errno not in (errno.EROFS, errno.EACCES, errno.ENOENT):
                         _log.warning("the list of names can't be written", reason=str(error))
                         failed = True
@@ -311,7 +320,7 @@ def _copy(names: NameList | None) -> NameList | None:
 
 
 def _is_short_lived(queue: str) -> bool:
-    """Whether a queue is created on demand, under a name that no other client can declare."""
+    """Whether a queue is created on demand: for dead letters, replies or a payload's chunks."""
     return bool(queue.startswith(DEAD_PREFIX) or reply_queue_owner(queue) or parse_queue(queue))
 
 

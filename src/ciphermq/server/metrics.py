@@ -193,7 +193,9 @@ QUEUE_FAMILIES: Final[tuple[Family, ...]] = (
     Family("queue_messages_delivered", "counter", "Messages that were delivered", ("queue",)),
     Family("queue_messages_acked", "counter", "Messages that were acknowledged", ("queue",)),
 )
-"""Metrics by queue name, for the first `HTTP_METRIC_QUEUES` queues."""
+"""The metrics that are labelled with a queue's name. Only the first `HTTP_METRIC_QUEUES` queues get
+them.
+"""
 
 
 class MetricSources(NamedTuple):

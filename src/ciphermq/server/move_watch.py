@@ -1,4 +1,4 @@
-"""Watches the move note, the file that asks a running server to move its queues to another engine.
+"""Watches the file through which a running server is asked to move its queues to another engine.
 
 The cluster extension performs the move itself, after the server has restarted.
 """
@@ -18,8 +18,8 @@ from ciphermq.server.storage.move_note import MoveFile, MoveStep
 
 _POLL_INTERVAL: Final = 0.5
 _REPORT_AFTER: Final = 0.05
-"""Seconds to wait for partly moved queues before the file that records the move reports the
-wait.
+"""Before a move between engines is reversed, its partly moved queues are finished. If that takes
+longer than this many seconds, the wait is reported in the file that records the move.
 """
 
 _log = get_logger("server")

@@ -13,9 +13,9 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 
 DESCRIPTOR_RESERVE: Final = 160  # limit
-"""File descriptors that are reserved for other uses than connections: 64 journal segments that are
-being read, those that are being written, the catalog, logs, listening sockets, and connections that
-are being refused.
+"""File descriptors that are reserved for other uses than connections. They are for the journal's
+segments (up to 64 for reading, and those being written), the catalog, logs, listening sockets, and
+connections that are being refused.
 """
 
 _MAX_OPEN_FILES: Final = 1 << 20

@@ -41,7 +41,7 @@ def to_refusal(error: BaseException, client: str) -> Refused:
 
 
 def ignore_outcome(future: asyncio.Future[Any]) -> None:
-    """Discard a future's outcome. Pass this to `when_done` if another future reports it."""
+    """Discard a future's outcome. Use this with `when_done` if the error is reported elsewhere."""
     failure(future)
 
 

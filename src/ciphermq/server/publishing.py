@@ -1,8 +1,8 @@
 """Handles PUBLISH: checks a batch's readable header, passes it to the engine, answers in order.
 
 After a refusal, every later publish is refused too, so that later batches can't overtake the
-refused one. A publish with the `restart` flag ends this: it shows that the sender knows of the
-refusal.
+refused one. These refusals end when a publish has the `restart` flag, which shows that the sender
+knows of the refusal.
 """
 
 from __future__ import annotations
@@ -60,7 +60,9 @@ class PublishHandler:
         self._on_failure = on_failure
         self._confirms = ConfirmBatcher(connection, ConfirmKind.PUBLISH, on_idle)
         self._refused = 0
-        """The number of the first publish refused since the last `restart`, or 0 if none was."""
+        """The number of the first refused publish, or 0 if none was refused. All later publishes
+        are refused too, until one has the `restart` flag.
+        """
         self.stopping = False
         """Set when the server stops: no more publishes are accepted."""
 
@@ -155,8 +157,10 @@ class PublishHandler:
             # broker's own clock is not at fault.
             clock.check()  # the clock may have jumped within the last second
             now_ms, back_ms = self._context.now_ms(), clock.set_back_ms
-            # After the clock was set back, ask for a retry only if the batch was acceptable at the
-            # time before the jump. Otherwise the retries would block an Outbox for nothing.
+            # If the broker's clock is in doubt, answer `Unavailable`, so that the sender retries.
+            # After the clock was set back, do that only if the batch would have been acceptable by
+            # the time before the jump. Otherwise the retries would block the sender's Outbox for
+            # nothing.
             if clock.expiry_paused or (back_ms and _is_timely(header, now_ms + back_ms)):
                 raise Unavailable(f"{error}; the broker's clock may be the wrong one") from error
             _check_times(header, now_ms, clock.unconfirmed_ms)

@@ -1,4 +1,4 @@
-"""Finds the faults of certificates and CRLs with which no client can complete a TLS handshake."""
+"""Finds the faults of certificates and CRLs that make every client's TLS handshake fail."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def why_tls_refuses_all(state: TlsState, now_ms: int) -> str | None:
     clients are still served, unless the faulty CA has issued the broker's certificate.
     """
     authorities = state.verifier.authorities
-    # Report an expired CA first, because its certificates have expired with it and can't be
-    # renewed.
+    # Report an expired CA before an expired server certificate. The CA's certificates have expired
+    # with it, and advice to renew them would not help.
     if any(_invalid_ca(each, now_ms) for each in authorities):
         issuers = [each for each in authorities if names.issued_by(state.certificate, each)]
         if fault := _first_if_all([_invalid_ca(each, now_ms) for each in issuers]):
@@ -51,13 +51,15 @@ def _invalid_ca(authority: x509.Certificate, now_ms: int) -> str | None:
 def _invalid_crl(state: TlsState, authority: x509.Certificate, now_ms: int) -> str | None:
     """Return why the CRL of `authority` makes handshakes fail, or None if it doesn't.
 
-    Handshakes use the CRL in OpenSSL's context, which may be older than the verifier's.
+    Handshakes use the CRL that is loaded into OpenSSL's context, which may be older than the CRL
+    that our own verifier has.
     """
     if not state.in_context:
         return None
     # A renewed CA certificate has the key of the former one, and shares its CRL.
     key = authority.public_key()
-    renews = state.verifier.renews  # with self-renewal of certificates, OpenSSL ignores dates
+    # If certificates renew themselves, OpenSSL ignores dates, and our own verifier's CRLs decide.
+    renews = state.verifier.renews
     for crl in state.verifier.revocation_lists if renews else state.in_context:
         if crl.issuer.subject == authority.subject and crl.issuer.public_key() == key:
             what = f"the CRL (number {crl.number})"

@@ -5,10 +5,10 @@ A client that is killed can't do that, and nobody else will consume the queue, s
 has one of its own. The dead letters of a reply queue are deleted after it: they are messages that
 its client could not open.
 
-In a cluster each new queue is a Raft group, and its name stays in RabbitMQ's memory. So in a
-cluster the server keeps the queue of a client that closes, and gives it to that client's next
-connection. Only the server to which the queue was returned hands it out, so two connections never
-get the same queue.
+In a cluster, each new queue costs RabbitMQ a Raft group, and its name stays in RabbitMQ's memory.
+So when a client closes, a cluster's server keeps the client's reply queue, and gives it to that
+client's next connection. Only the server to which the queue was returned hands it out, so two
+connections never get the same queue.
 """
 
 from __future__ import annotations
@@ -98,8 +98,8 @@ class ReplyQueues:
 async def _delete(engine: Engine, name: str) -> bool:
     """Delete a queue unless it has consumers; return whether it is gone.
 
-    The engine checks for consumers once more, because in a cluster the counts that we saw are
-    stale, and show no consumers while a queue is slow.
+    The engine checks for consumers once more. In a cluster the counts that we saw may be stale, and
+    they show no consumers while a queue is slow to answer.
     """
     try:
         await engine.delete_queue(name, if_unused=True)

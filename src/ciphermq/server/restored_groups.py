@@ -1,9 +1,9 @@
 """Withholds a group's key record after a restore from a backup, if it could endanger a sender.
 
 A member that was added after the backup has the group key of the restored record, but the record
-doesn't list that member's certificate. If the certificate is revoked, a sender can't tell that a
-thief has the key. So a sender that knows of a revocation newer than a restored record must wait for
-the owner's next record.
+doesn't list that member's certificate. If that certificate is stolen and revoked, a sender can't
+tell from the record that the thief has the group key. So a sender that knows of a revocation newer
+than a restored record must wait for the owner's next record.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from ciphermq.protocol import grouprecord
 from ciphermq.server.catalog.interface import Catalog
 
 RESTORED_GROUPS: Final = "restored-groups.json"
-"""The name of a file in the data directory.
+"""The file in the data directory that records which groups' key records came from a backup.
 
 It contains ``null`` from a restore until the broker's next start, and afterwards the version that
 each group's record had at that start.
@@ -67,7 +67,7 @@ def _read(path: Path) -> dict[str, int] | None:
 
 
 class RestoredGroups:
-    """Withholds the groups' key records from a backup whose group keys a thief may have."""
+    """Withholds group key records that came from a backup, if a thief may have their keys."""
 
     def __init__(self) -> None:
         self._versions: dict[str, int] = {}

@@ -83,7 +83,7 @@ def _audit_trail(settings: ServerSettings) -> AuditTrail:
 
 
 def _key_services(settings: ServerSettings) -> KeyServiceWatch:
-    """Return a monitor for the commands that the next start would run to get its secrets."""
+    """Return a monitor for the commands that fetch the server's secrets at each start."""
     commands = settings.secret_commands
     if settings.engine.kind == "embedded":
         commands.pop("engine.password_command", None)
@@ -238,7 +238,8 @@ class Server:
         self._failure = asyncio.get_running_loop().create_future()
         engine, catalog = self._engine, self._catalog
         engine.on_failure(self._failed)
-        # Publications are recorded by `note_published` instead, which has more details.
+        # The catalog needs no `published` events. Publishes are recorded with
+        # `Catalog.note_published`, which has more details.
         engine.on_event(catalog.note_event, published=False)
         engine.on_group_change(self.context.keys.note_change)
         engine.on_loss(self._announce_loss)
@@ -284,12 +285,12 @@ class Server:
     def _announce_loss(self, loss_id: str) -> None:
         self.context.lost_names.note_loss(loss_id)
         for session in list(self.context.sessions):
-            if isinstance(session, Session):  # clients of 1.x are sent no store id
+            if isinstance(session, Session):  # clients of 1.x are never told of a loss of data
                 session.follow_store()
 
     def _follow_clock(self) -> None:
         for session in list(self.context.sessions):
-            if isinstance(session, Session):  # clients of 1.x are sent no time
+            if isinstance(session, Session):  # clients of 1.x are never told the broker's time
                 session.follow_clock()
 
     async def _start_parts(self) -> HostPort:
@@ -301,7 +302,8 @@ class Server:
             await self.context.keys.load_groups()
             await in_thread(self.audit.open)
             if self._sharing is not None:
-                # Another server's CRL may replace an expired one, so dates are checked only now.
+                # Another server's CRL may replace an expired one of ours, so check the CRLs' dates
+                # only after comparing.
                 await self._sharing.compare()
                 self._tls.current.check_start(self._settings.tls.cert_path, self._now_ms())
             else:
@@ -312,9 +314,9 @@ class Server:
             if self._sharing is not None:
                 await self._sharing.compare()  # compare again: the engine's start can take minutes
             directory = self._settings.storage.directory
-            # The store id tells clients of a loss of data. Only the embedded engine changes it
-            # after a restore. All servers of a cluster need the same id, and a restore doesn't
-            # affect their queues.
+            # Clients learn of a loss of data from a change of the broker's store id. So a restore
+            # or repair changes that id, but only with the embedded engine. All servers of a cluster
+            # need the same id, and restoring one of them doesn't affect the queues in RabbitMQ.
             if self._settings.engine.kind == "embedded":
                 self.context.lost_names.note_loss(last_loss(directory))
             self.context.lost_names.start(directory, catalog.identity, engine.journal_id())
@@ -488,8 +490,8 @@ class Server:
             self.context.keys.broadcast_crl_number()
         self.web.end_logins()
         before, now = self._tls.previous, self._tls.current
-        # Check issuers only if a CA was removed: verifying a signature takes many times as
-        # long as looking up a serial number.
+        # Check each client's issuer only if a CA was removed. That check verifies a signature,
+        # which takes many times as long as looking up a serial number in the CRL.
         gone = bool({*before.verifier.authorities} - {*now.verifier.authorities})
         for count, session in enumerate(list(self.context.sessions), 1):
             try:
@@ -514,7 +516,10 @@ class Server:
     # --- sessions and status ----------------------------------------------------------------
 
     def _protocols(self) -> dict[str | None, StartSession]:
-        """Return each protocol's session starter by its ALPN name, which is None for 1.x."""
+        """Return the function that starts a session for each protocol, by its ALPN name.
+
+        Clients of CipherMQ 1.x offer no ALPN name, so their key is None.
+        """
         found: dict[str | None, StartSession] = {tls.ALPN: self._start_session}
         if (v1 := self.context.v1) is not None:
             found[None] = partial(v1.start_session, self.context)

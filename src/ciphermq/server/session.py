@@ -186,21 +186,23 @@ class Session:
         """Ask the client to reconnect if the broker's clock now agrees with the client's.
 
         A client remembers the time in the broker's HELLO, and refuses to send while its own clock
-        differs from it. Clients that agreed with that time are left alone, because if the broker's
-        clock has become wrong, a new HELLO would stop them.
+        differs from that time. So it needs a new HELLO once the broker's clock is corrected.
+        Clients whose clocks agreed with the old HELLO are left alone: if the broker's clock has
+        just become wrong, a new HELLO would stop them from sending.
         """
         if self._other_clock_ms is None or not self.connection.open:
             return
         client_ms = self._context.engine.clock.steady() + self._other_clock_ms
         if abs(client_ms - self._context.now_ms()) <= limits.CLOCK_SKEW * 1000:
             self._other_clock_ms = None
-            # Send the corrected time along, because the client may be unable to reconnect until the
-            # CA has replaced a CRL that is dated in the future.
+            # Send the corrected time with the request, because the client may not get a new HELLO
+            # soon. It may be unable to reconnect until the CA has replaced a CRL that is dated in
+            # the future.
             reason = "the broker's clock was corrected"
             self.connection.send(Reconnect(reason=reason, now_ms=self._context.now_ms()))
 
     def follow_store(self) -> None:
-        """Ask the client to reconnect after a loss of data: only a HELLO has the new store id."""
+        """Ask the client to reconnect after a loss of data, which only a HELLO can report."""
         if self.connection.open:
             self.connection.send(Reconnect(reason="a queue has lost its messages"))
 

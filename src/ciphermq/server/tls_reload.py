@@ -1,19 +1,20 @@
 """Reloads the files of the ``[tls]`` section while the server runs.
 
-`TlsReloader` holds the present `TlsState`, and all others ask it: the listeners for the context
-of each new handshake, the acceptor and the key directory for the verifier. New files are read and
-checked completely before they replace the present state in one assignment. If anything is wrong
-with them, the present state stays. So files can be replaced at any time and in any order: an
-incomplete change is refused, and the next check finds the rest. Each reload makes a new context,
-because an `SSLContext` can't remove a CA.
+`TlsReloader` holds the present `TlsState`, and all other parts ask it. The listeners ask for the
+TLS context of each new handshake, and the acceptor and the key directory ask for the verifier. New
+files are read and checked completely before they replace the present state in one assignment. If
+anything is wrong with them, the present state stays. So files can be replaced at any time and in
+any order: an incomplete change is refused, and the next check finds the rest. Each reload makes a
+new context, because an `SSLContext` can't remove a CA.
 
 A newer CRL is the exception. It takes effect even if other files are wrong, since a revoked
 client must not stay connected because of them.
 
-A server that shares CRLs with others (`CrlSharing`) may use newer ones than those in `crl_path`, a
-file that it can't write. It caches the CRLs in use (`crl_cache`), for the next start and for the
-context: OpenSSL reads CRLs from files only. While that fails, the verifier alone has them, and a
-revoked client is refused just after its handshake.
+A server that shares CRLs with other servers (`CrlSharing`) may use newer CRLs than those in
+`crl_path`, a file that it can't write. So it writes the CRLs in use to a cache file (`crl_cache`).
+The next start needs that file, and so does the TLS context, because OpenSSL reads CRLs only from
+files. If the cache can't be written, only our own verifier has the newer CRLs, and a revoked client
+is refused just after its handshake.
 """
 
 from __future__ import annotations
@@ -80,7 +81,9 @@ class TlsReloader(Reloader):
         self._files = files
         self._renewed = renewed
         self.ignores_dates = False
-        """Whether OpenSSL was ever told to ignore dates. If so, `renewal.admission` checks them."""
+        """Whether OpenSSL was ever told to ignore the dates of certificates, so that expired
+        clients can connect to renew theirs. If so, `renewal.admission` checks the dates instead.
+        """
         self._tls_1_2 = tls_1_2
         self._now_ms = now_ms
         self._steady = SteadyClock()
@@ -127,8 +130,9 @@ class TlsReloader(Reloader):
         """
         current = self.current
         current.check_client(certificate)
-        # The handshake may have begun before the files were replaced and ended after the existing
-        # connections were checked again. Also, a newer CRL may be in use that no context contains.
+        # Check revocation again. The handshake may have begun before the certificate files were
+        # replaced, and ended after the existing connections were checked against the new files.
+        # Also, a newer CRL may be in use that OpenSSL's context doesn't contain.
         current.recheck(certificate, issuer=context is not current.context)
 
     # --- CRLs from other servers and from clients ---------------------------------------------
@@ -171,19 +175,21 @@ class TlsReloader(Reloader):
             )
 
     def _with_crls_cached(self, state: TlsState, stamps: _Stamps) -> TlsState:
-        """Cache the verifier's CRLs; return `state`, if possible with them in its TLS context.
+        """Write the CRLs in use to the cache file; return `state` with them in its TLS context.
 
-        `stamps` are the sizes and times of the files that `state` was read from. Building a context
-        reads those files again. So if they have changed, no context is built, because nobody has
-        checked the new files.
+        Building a context reads the certificate files again. `stamps` are the sizes and times that
+        the files had when `state` was read. If the files have changed since, nobody has checked the
+        new ones, so `state` is returned with its old context. The same happens if the cache can't
+        be written.
         """
         crls = state.verifier.revocation_lists
         if self._cache is None:
             return state
         write_copy(self._copies, crls)
         try:
-            # Write the CRLs that are kept but not in use first. One of them may have been in use
-            # until now, and the next line overwrites it in the cache.
+            # Some CRLs are kept but not in use, such as those dated in the future. Write them to
+            # their own file first. One of them may have been in use until now, and writing the
+            # cache would overwrite its only copy.
             write_set_aside(self._cache, self._copies, crls)
             crl_file.write(self._cache, crls)
             self._on_disk = crls
@@ -234,7 +240,7 @@ class TlsReloader(Reloader):
         return True
 
     def _has_due_crl(self) -> bool:
-        """Whether an unused CRL has become valid, and should replace the CRL in use.
+        """Whether a CRL that is not in use has become valid, and should replace the one in use.
 
         Such a CRL is in `crl_path`, or was kept earlier, for example because of a future date.
         """
@@ -259,7 +265,10 @@ class TlsReloader(Reloader):
         self._audit.note("new certificate files refused", reason=reason)
 
     async def _use_newer_crls(self) -> bool:
-        """Merge the CRLs in `crl_path` that the current CAs signed; return whether any is new."""
+        """Use newer CRLs from `crl_path` although the reload failed; return whether any is new.
+
+        Only CRLs that the current CAs have signed count.
+        """
         verifier = self.current.verifier
         found = await asyncio.to_thread(self._crls_in_file, verifier)
         before = _in_effect(verifier)
@@ -304,8 +313,9 @@ class TlsReloader(Reloader):
         """Return the new state, and a verifier with only the CRLs of `crl_path`."""
         new = load(self._files, tls_1_2=self._tls_1_2, renewed=self._renewed)
         of_files, now_ms = new.verifier, self._now_ms()
-        # With a cache, check dates only after merging in the CRLs in use. `crl_path` may be behind
-        # the other servers' CRLs, and that must not block a new certificate.
+        # A server with a CRL cache may use newer CRLs than those in `crl_path`, which may even have
+        # expired. That must not block a new certificate, so such a server checks the dates only
+        # below, after merging in the CRLs in use.
         if self._cache is None:
             new.check_dates(self._files.cert_path, now_ms)
         new = new._replace(verifier=of_files.copy())
@@ -333,7 +343,8 @@ class TlsReloader(Reloader):
     def _stamps(self) -> _Stamps:
         files = self._files
         paths = (files.cert_path, files.key_path, files.ca_cert_path, files.crl_path)
-        in_use = certificate_in_use(files, self._renewed)  # the choice also depends on the time
+        # Which certificate is used also depends on the time of day.
+        in_use = certificate_in_use(files, self._renewed)
         return tuple(stamp(path) for path in (*paths, self._renewed, in_use))
 
 

@@ -51,7 +51,7 @@ class TlsState(NamedTuple):
     stray_key: str | None
     """A warning for the operator if the CA's private key is in the server's directory."""
     in_context: tuple[RevocationList, ...] = ()
-    """The CRLs in `context`. The verifier may have newer ones."""
+    """The CRLs that are loaded into the TLS `context`. The verifier may have newer ones."""
 
     def check_client(self, certificate: bytes) -> None:
         """Raise `CertificateError` if a client uses this server's own certificate (DER)."""
@@ -106,7 +106,7 @@ class TlsState(NamedTuple):
                 ) from None
 
     def expiries(self) -> dict[str, str]:
-        """Return the dates of `expiries_ms` as text."""
+        """Return when the certificate, the CA and the CRL expire, as text."""
         return {name: dates.to_text(end_ms) for name, end_ms in self.expiries_ms().items()}
 
     def expiries_ms(self) -> dict[str, int]:
@@ -213,7 +213,8 @@ def certificate_in_use(files: TlsSection, renewed: Path | None) -> Path:
 def load(files: TlsSection, *, tls_1_2: bool = False, renewed: Path | None = None) -> TlsState:
     """Read the files of the ``[tls]`` section.
 
-    With `tls_1_2`, clients of 1.x may use TLS 1.2. For `renewed`, see `renewed_path`.
+    With `tls_1_2`, clients of 1.x may use TLS 1.2. `renewed` is the file that holds the server's
+    renewed certificate if `tls.cert_path` can't be written.
 
     Raises `IdentityError` or `ConfigError` naming the file that can't be used.
     """

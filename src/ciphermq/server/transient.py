@@ -5,8 +5,8 @@ every check of a publish. It goes to a consumer of its queue as an ordinary DELI
 consumer's credit, so a receiver of any version takes it. While no consumer has credit, it waits
 here, ahead of the stored messages.
 
-A transient batch is delivered at most once. Whatever would requeue or dead-letter a stored message
-drops a transient one, and its publisher gets DROPPED.
+A transient batch is delivered at most once. In every case in which a stored message would be
+requeued or dead-lettered, a transient message is dropped, and its publisher gets a DROPPED frame.
 """
 
 from __future__ import annotations
@@ -65,15 +65,18 @@ _SWEEP: Final = 1.0
 
 @runtime_checkable
 class SharesCredit(Protocol):
-    """An engine whose consumers are all in this process, and can take transient batches."""
+    """An engine that lets its consumers' credit be used for batches that are never stored.
+
+    That is possible if all of the engine's consumers are in this process.
+    """
 
     def take_credit(self, consumer: int, messages: int) -> bool:
-        """Use a consumer's credit for transient (unstored) messages; return False if it can't."""
+        """Charge a consumer's credit for messages that bypass the disk; return whether it could."""
 
 
 @dataclass(slots=True)
 class _TransientQueue:
-    """A queue's consumers, and its transient batches."""
+    """A queue's consumers, and its transient batches, which bypass the disk."""
 
     name: str
     consumers: dict[int, EngineSink] = field(default_factory=dict)
@@ -109,7 +112,8 @@ class TransientQueues:
         self._now_ms = now_ms
         self._credit = engine if isinstance(engine, SharesCredit) else None
         self.enabled = self._credit is not None
-        """Whether the engine supports transient batches.
+        """Whether the engine supports transient batches, which go to a consumer without being
+        stored.
 
         If not, batches that are published as transient are stored like all others.
         """
@@ -134,7 +138,9 @@ class TransientQueues:
         """
         name = _queue_of(header)
         info = self._engine.queue(name)
-        # After a loss of data, another client may have declared a queue with an inbox's name.
+        # A batch without a routing key is for a client's inbox. Check that the queue really is an
+        # inbox, because after a loss of data another client may have declared an ordinary queue
+        # with that name.
         if not header.routing_key and (info is None or not info.spec.inbox):
             raise Unroutable(
                 f"client {name!r} has no inbox here: it has not registered a key yet, or its "
@@ -246,8 +252,8 @@ class TransientQueues:
         if not queue.consumers and (
             _is_deserted(queue)
             or self._engine.queue(queue.name) is None
-            # Without this timeout, replies to killed clients would fill the memory that all queues
-            # share.
+            # A reply queue may wait for its consumer, but only for a while. Otherwise replies to
+            # killed clients would fill the memory that all queues share.
             or self._now_ms() - batch.published_ms > TRANSIENT_REPLY_WAIT * 1000
         ):
             return NoConsumer(f"nobody consumes the queue {queue.name!r} any more")
@@ -256,7 +262,7 @@ class TransientQueues:
         return None
 
     def has_issued(self, tag: int) -> bool:
-        """Whether this is the tag of a transient delivery, settled or not."""
+        """Whether this tag belongs to a delivery that bypassed the disk, settled or not."""
         return FIRST_TAG <= tag < self._next_tag
 
     def settle(self, tag: int, bits: Bitmap | None, error: CipherMQError | None = None) -> None:

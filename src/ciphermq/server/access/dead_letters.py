@@ -1,7 +1,8 @@
 """Decides whether dead letters may go into a queue of another client.
 
-A dead letter keeps its sender's signature. A client that could move one into another client's queue
-could have any message that it was sent delivered there again, as coming from that sender.
+A dead letter keeps its sender's signature. If a client could move dead letters into another
+client's queue, it could replay there any message that it has received, and the message would appear
+to come from the original sender.
 
 Queues, bindings and rules change after a declaration, so the decision is made each time that
 messages move. The decision therefore holds for every route, and for queues of any age.
@@ -19,8 +20,8 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.access.policy import Access, Action, Resource, ResourceKind
 
 _MAX_REPORTED: Final = 1024
-"""How many warnings about dead letters' routes are remembered. A warning is remembered so that it
-is not repeated for each dead letter.
+"""Each warning about dead letters that go to another client's queue is logged once, and not for
+each dead letter. This is how many such warnings are remembered.
 """
 _ALLOWED: Final = (
     "dead letters go into another client's queue without a rule that allows it: add the rule, "
@@ -67,8 +68,8 @@ class DeadLetterPolicy:
         if self._may(client, target):
             return
         if self._access.refuses_foreign_dead_letters:
-            # Report the refusal here, because the client sees no error if other dead letters of the
-            # same request have moved.
+            # Log the refusal here as well as raising it. If other dead letters of the same redrive
+            # request have moved, the client sees no error.
             self._report_once(_DIVERTED, client, source, _resource(target))
             self._access.require(client, Action.DEAD_LETTER, _resource(target))
         self._report_once(_ALLOWED, client, source, _resource(target))

@@ -25,8 +25,8 @@ def narrowings(client: str, before: Access, after: Access) -> Iterator[str]:
         )
     kept = after.grants(client)
     for action, target in before.grants(client):
-        # If a new pattern matches the text of an old pattern, stars included, then it also matches
-        # every name that the old pattern does.
+        # An old right is kept if a new pattern matches the old pattern's own text, with its stars
+        # read as plain characters. The new pattern then matches every name that the old one does.
         if not any(
             granted in {action, "administer"}
             and each.kind == target.kind

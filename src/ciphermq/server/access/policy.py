@@ -5,11 +5,11 @@ right depends on the action and on the client's relation to the resource: its ow
 administrator, or anyone. Only the client itself may consume its inbox. Not even an administrator
 may, because acking messages that one can't decrypt destroys them.
 
-Rules in ``[access]`` replace ownership for the clients that they name: such a client may only do
-with queues and exchanges what a rule grants. The client still keeps its inbox, its queues for
-replies and receipts, its key record, its groups and the batches that it published. No rule
-restricts administrators, and a rule that has ``keep_ownership``, or only grants ``dead-letter``,
-restricts nobody.
+Rules in ``[access]`` replace ownership for the clients that they name. Such a client may use queues
+and exchanges only as far as a rule grants. The client still keeps its inbox, its queues for replies
+and receipts, its key record, its groups and the batches that it published. No rule restricts
+administrators, and a rule that has ``keep_ownership``, or only grants ``dead-letter``, restricts
+nobody.
 
 The queue of a group is an inbox with several clients: the members in the newest record that the
 group's owner has signed. Rules neither add nor remove members.
@@ -77,8 +77,8 @@ class ResourceKind(Enum):
     PAYLOAD = "payload"
     """The queue for the chunks of a large payload."""
     DELIVERY = "the payload of a delivery"
-    """The large payload behind a delivery. Its owner is the client that has the delivery unacked on
-    this connection.
+    """The large payload that a delivered message stands for. A client counts as its owner while it
+    has that delivery unacked on the connection that asks.
     """
     GROUP = "the queue of the group"
     BATCH = "batch"
@@ -91,7 +91,7 @@ class ResourceKind(Enum):
 
 
 class Resource(NamedTuple):
-    """A resource and its owner: the client whose batch, key record or queue it is, or empty."""
+    """Something that a client wants to use, with its owner's id, which is empty if it has none."""
 
     kind: ResourceKind
     name: str = ""
@@ -125,8 +125,8 @@ class Right(NamedTuple):
     relation: Relation
     """The relations to the resource that allow the action."""
     grants: tuple[GrantedAction, ...] | None = None
-    """The words in a rule's ``actions`` that allow the action; ``administer`` always does. None if
-    rules have no effect on the action.
+    """The words in an access rule's ``actions`` that allow this action, besides ``administer``,
+    which always does. None if rules have no effect on the action.
     """
 
 
@@ -164,8 +164,8 @@ RIGHTS: Final[Mapping[tuple[Action, ResourceKind], Right]] = {
     (Action.PEEK, ResourceKind.INBOX): Right(_MANAGER, ()),
     (Action.PEEK, ResourceKind.GROUP): Right(_MANAGER, ()),
     (Action.REDRIVE, ResourceKind.QUEUE): Right(_MANAGER, ()),
-    # The right to `publish` is not enough here, because a dead letter is a message that another
-    # client has signed.
+    # A rule that grants `publish` is not enough to send dead letters into a queue, because a dead
+    # letter is a message that another client has signed.
     (Action.DEAD_LETTER, ResourceKind.QUEUE): Right(_MANAGER, ("dead-letter",)),
     (Action.DEAD_LETTER, ResourceKind.INBOX): Right(_MANAGER, ("dead-letter",)),
     (Action.DEAD_LETTER, ResourceKind.GROUP): Right(_MANAGER, ("dead-letter",)),
@@ -252,7 +252,9 @@ class Access:
         self.default_exchange_open = section.default_exchange == "open"
         """Whether every client may publish to each queue by its name."""
         self.refuses_foreign_dead_letters = section.foreign_dead_letters == "refuse"
-        """Whether a missing right to `Action.DEAD_LETTER` is enforced, or only logged."""
+        """Whether dead letters are kept out of another client's queue if no rule allows them there.
+        If False, they go in, and a warning is logged.
+        """
         self._administrators = frozenset(section.administrators)
         self._allow_all = section.allow_all
         self._rules = [
@@ -355,7 +357,7 @@ class Access:
         return self._allow_all or client in self._administrators
 
     def has_rules(self, client: str) -> bool:
-        """Whether rules replace ownership for `client`."""
+        """Whether `client` is restricted to what access rules grant, even for its own queues."""
         return any(rule.replaces_ownership for rule in self._rules_for(client))
 
     def has_rule_to_declare(self, client: str, kind: str, name: str) -> bool:
@@ -381,8 +383,8 @@ class Access:
             decision = self.explain(client, action, resource)
             rule = f"; a rule that would allow it: {decision.rule}" if decision.rule else ""
             reason = decision.reason
-            # A client with rules must not learn whether the queue exists, so it gets the hint about
-            # a missing group in either case.
+            # A client that rules restrict must not learn whether the queue exists. So it gets the
+            # hint about a missing group even if the queue does exist.
             if not resource.owner or self.has_rules(client):
                 reason += _missing_group_hint(action, resource)
             raise AccessRefused(f"{client!r} may not {action.value} {resource}: {reason}{rule}")
@@ -431,7 +433,7 @@ def format_rule(
 
 
 def _is_own_despite_rules(resource: Resource, client: str) -> bool:
-    """Whether the resource belongs to `client` regardless of rules."""
+    """Whether `client` keeps its owner's rights to the resource, whatever the rules say."""
     if resource.owner != client:
         return False
     if resource.kind is ResourceKind.QUEUE:
@@ -471,7 +473,8 @@ def _lasting_name(resource: Resource) -> str:
 def _missing_group_hint(action: Action, resource: Resource) -> str:
     """Return a hint for the refusal if the queue's name could be that of a missing group.
 
-    A missing group looks like a plain queue, and the rule suggested for that queue would not help.
+    A group that doesn't exist looks like a missing ordinary queue. The refusal then suggests an
+    access rule for that queue, which would not help.
     """
     owner = group_owner(resource.name)
     if (action, resource.kind) != (Action.CONSUME, ResourceKind.QUEUE) or owner is None:

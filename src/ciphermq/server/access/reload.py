@@ -30,10 +30,13 @@ from ciphermq.server.settings.loader import has_section
 from ciphermq.server.settings.server import sections
 
 _SETTLE: Final = 0.2
-"""Seconds between two reads of the file, which must agree, when an operator asks for a reload."""
+"""A changed configuration file is read twice, and accepted only if both reads agree, because it may
+be half saved. This is the number of seconds between the reads when an operator asks for the reload.
+"""
 _SETTLE_UNASKED: Final = 2.0
-"""Seconds between two reads of the file, which must agree, in an automatic reload. The wait is
-shorter if the file is checked more often than this.
+"""The seconds between two reads of a changed configuration file in an automatic reload. Both reads
+must agree, because the file may be half saved. The wait is shorter if the file is checked more
+often than this.
 """
 _CHANGES_LOGGED: Final = 10
 _SECTION: Final = "access"
@@ -89,8 +92,8 @@ class AccessReloader(Reloader):
         self._settle_unasked = max(_SETTLE, min(_SETTLE_UNASKED, settings.tls.reload_seconds))
         self._path = path
         self._seen: Stamp | None = None
-        """What `stamp` returned for the file when it was last read. It is None at first, because
-        the file may have changed since `settings` were read.
+        """The file's size, inode and times when it was last read. The value is None at first,
+        because the file may have changed since `settings` were read.
         """
         self.counters = Counters("access_reloads", "access_reloads_failed")
 
@@ -103,7 +106,8 @@ class AccessReloader(Reloader):
         # A refused file is tried again: the disk or permissions may have been repaired.
         if same and self._refused is None:
             return False
-        # Wait, because a half-written file may be valid and grant less, or more.
+        # Read the file now and again after a wait, and accept it only if both reads agree. A
+        # half-written file may be valid, but grant fewer or more rights than intended.
         content = await asyncio.to_thread(_content, path)
         # A SIGHUP during the wait ends it, and is handled by the next check.
         with suppress(TimeoutError):

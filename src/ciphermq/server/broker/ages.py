@@ -1,6 +1,7 @@
 """Computes the age of a queue's messages, for operators and for receivers that delete old keys.
 
-Both ages need a pass over the queue's entries, so neither is part of `Queue.info`.
+Both ages (how long the oldest message has waited, and when the oldest batch was sealed) need a pass
+over the queue's entries, so neither is part of `Queue.info`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def oldest_message_ms(queue: Queue) -> int:
 
 
 def needs_key(entry: QueueEntry) -> bool:
-    """Whether a receiver should keep the decryption key that an entry's batch is sealed to.
+    """Whether a receiver should keep the key that decrypts the batch of this queue entry.
 
     Dead letters from a sender that the receiver has refused don't count. Otherwise that sender
     could stop the receiver from deleting its old keys.
@@ -51,8 +52,8 @@ def _sealing_times(state: BrokerState, queue: Queue, since_ms: int) -> Iterator[
         batch = entry.batch
         yield batch.id >> TIME_SHIFT
         if state.payloads.found and state.payloads.is_manifest(batch.sender, batch.id):
-            # This batch is the manifest of a large payload. If the upload was resumed, the
-            # payload's first chunk can be days older than its manifest.
+            # This batch is the small message that stands for a large payload (its manifest). If the
+            # upload was resumed, the payload's first chunk can be days older than the manifest.
             with suppress(NotFound):
                 yield state.payloads.chunk(batch, 1).id >> TIME_SHIFT
     for page in queue.sealed.pages:

@@ -33,23 +33,24 @@ from ciphermq.server.broker.queues import Consumer, Queue, QueueEntry, Unacked
 from ciphermq.server.broker.state import BrokerState
 
 SHARED_BYTES: Final = 1 * limits.MIB  # limit
-"""When consumers with little credit share a batch, each delivery carries the whole batch.
+"""Limits the traffic when a batch is shared out among consumers that have little credit.
 
-All of these deliveries together may have at most this many bytes. To stay below the limit, the
-batch is split into fewer, larger parts.
+Each consumer's delivery carries the whole batch, even if it is for only a few of the messages. All
+of these deliveries together may have at most this many bytes. To stay below the limit, the batch is
+split into fewer, larger parts.
 """
 
 CANDIDATE_GROUP_SIZE: Final = 32  # limit
-"""The size of the groups in which poison-message candidates are delivered before they are delivered
-one by one. With these groups, a batch of 1024 that contains one poison message is delivered about
-64 times, not 1024 times.
+"""How many messages are delivered together once they are suspected of crashing consumers. If the
+crashes continue, the messages are delivered one by one. Thanks to these groups, a batch of 1024
+that contains one poison message is delivered about 64 times, not 1024 times.
 """
 
 
 _EXPIRED_PER_DELIVERY: Final = 16
 _EXPIRED_PER_FETCH: Final = 4096
-"""The most expired entries that one delivery or fetch skips, so that a million of them don't block
-the event loop.
+"""The most expired batches that one delivery or fetch skips, so that a million expired batches
+don't block the event loop.
 """
 
 
@@ -83,9 +84,9 @@ class Assignment:
         consumer = None if entry is None else self._next_consumer(entry)
         only_foreign = entry is not None and consumer is None and not entry.batch.foreign
         if only_foreign:
-            # The oldest message is a sealed batch, and no consumer can take it now. A consumer that
-            # takes only foreign messages (an extension's kind) may still be free, so try the oldest
-            # foreign message.
+            # The oldest message is in a sealed batch, and no consumer can take it now. But the
+            # queue may also hold "foreign" messages, a kind that an extension adds, and a consumer
+            # that takes only that kind may be free. So try the oldest foreign message.
             entry = (
                 self._oldest(queue, now, _EXPIRED_PER_DELIVERY, only_foreign=True)
                 if queue.consumers.waits
@@ -105,11 +106,11 @@ class Assignment:
         return held
 
     def _next_consumer(self, entry: QueueEntry, *, only_foreign: bool = False) -> Consumer | None:
-        """Return the next consumer whose unacked deliveries allow it to receive this entry.
+        """Return the next consumer in round-robin order that may receive this entry, or None.
 
-        `only_foreign` says that older sealed messages are waiting. Then only consumers that can't
-        take sealed messages are eligible, because for any other consumer the entry would overtake
-        those older messages.
+        `only_foreign` says that the entry is a message of an extension's kind, and that older
+        sealed batches are waiting. Then only consumers that can't take sealed batches are eligible.
+        Any other consumer would get its messages out of order.
         """
         candidates, deliveries = bool(_next_candidates(entry)), self._state.deliveries
 
@@ -197,7 +198,7 @@ class Assignment:
 
 
 def _next_candidates(entry: QueueEntry) -> Bitmap:
-    """Return the poison-message candidates to deliver next, or 0 if the next message isn't one."""
+    """Return the next messages to deliver if they are suspected of crashing consumers, else 0."""
     if entry.history is None or entry.history.crashes is None or entry.queue.is_dead:
         return 0
     ready = entry.ready

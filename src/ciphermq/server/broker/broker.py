@@ -1,8 +1,8 @@
 """Handles publishes, deliveries, acks and timeouts.
 
-An engine calls the broker with each event. `Broker` itself takes publishes and acks; an engine also
-uses its parts: `topology` to declare and bind, `assignment` to assign messages to consumers,
-`recovery` to replay the journal, `dead_letters` and `state`.
+An engine calls the broker with each event. The class `Broker` handles publishes and acks itself.
+The engine also uses these attributes of it directly: `topology` to declare and bind, `assignment`
+to assign messages to consumers, `recovery` to replay the journal, `dead_letters` and `state`.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ class Accepted(NamedTuple):
     lsn: int
     """The number of the journal record that must be durable before the publish is confirmed."""
     seq: int
-    """The batch's sequence number. For a duplicate it is the original's, or 0 if the original is
-    durable already.
+    """The batch's sequence number. For a duplicate, this is the original batch's number, or 0 if
+    the original batch is durable already.
     """
     queues: int
     """How many queues took the batch; 0 for a duplicate."""
@@ -182,7 +182,7 @@ class Broker:
         return Accepted(seq, seq, 0, duplicate=True)
 
     def _stored_chunk(self, client: str, header: Header, batch_id: int, size: int) -> int:
-        """Return the sequence number of a large payload's chunk or manifest, or 0 if it is new."""
+        """Return the sequence number of this chunk or manifest if it is stored already, else 0."""
         key = "" if header.exchange else header.routing_key
         before = self.state.payloads.stored_before(client, batch_id, key, size)
         return before.seq if isinstance(before, StoredBatch) else before or 0
@@ -220,7 +220,10 @@ class Broker:
         return queues
 
     def check_route(self, header: Header, size: int) -> None:
-        """Raise as `targets` does, or `QueueFull` if `size` bytes can never fit a target queue."""
+        """Check that a message can be routed, and that `size` bytes can ever fit its queues.
+
+        Raises the errors of `targets`, or `QueueFull`.
+        """
         for queue in self.targets(header):
             queue.check_fits(size)
 
@@ -296,8 +299,9 @@ class Broker:
         name supersedes none.
 
         `instance` is an id that is the same on all connections of one receiver, see
-        `Retries.reconnected`. For `exclusive`, see `ciphermq.server.broker.exclusive`. If `kind` is
-        given, the consumer takes only messages of that extension's kind, by its rules.
+        `Retries.reconnected`. An `exclusive` consumer has the queue to itself. If `kind` is given,
+        the consumer takes only that kind of message, which an extension adds, and follows that
+        kind's rules for timeouts and credit.
         """
         queue = self.state.queue(name)
         superseded = [
@@ -382,7 +386,7 @@ class Broker:
             self._retries.returned(held, now, delivered=False)
 
     def requeue(self, client: str, batch_id: bytes, now: int) -> None:
-        """Deliver a client's unacked message again. It must be foreign (an extension's kind).
+        """Redeliver a client's unacked message. The message must be of an extension's kind.
 
         Raises `NotFound` if no queue holds the message, `AccessRefused` if it belongs to another
         client.
@@ -394,7 +398,7 @@ class Broker:
                 self._retries.returned(held, now)
 
     def chunk(self, owner: object, tag: int, number: int, now: int) -> StoredBatch:
-        """Return a chunk of the large payload whose manifest is the unacked delivery `tag`.
+        """Return a chunk of the large payload that the unacked delivery `tag` stands for.
 
         Restarts the ack timeout of that delivery. Raises `PreconditionFailed` if the delivery is
         settled or has timed out, `NotFound` if there is no such chunk.
@@ -402,9 +406,10 @@ class Broker:
         return self.state.payloads.chunk(self.reading(owner, tag, now).batch, number)
 
     def reading(self, owner: object, tag: int, now: int) -> QueueEntry:
-        """Return the entry of a large payload's unacked manifest, and restart its ack timeout.
+        """Note that a consumer is reading a large payload; return the payload's queue entry.
 
-        Raises `PreconditionFailed` as `chunk` does.
+        `tag` is the delivery of the small message that stands for the payload. Its ack timeout is
+        restarted. Raises `PreconditionFailed` if the delivery is settled or has timed out.
         """
         held = self.state.deliveries.find(owner, tag)
         if held is None:
@@ -459,8 +464,9 @@ class Broker:
     ) -> None:
         """Redeliver these messages later or, without `requeue`, dead-letter them with the reason.
 
-        `delay_ms` is the delay before the redelivery. If it is None, the usual back-off applies, or
-        no delay if `tried` is false.
+        `delay_ms` is the delay before the redelivery. If it is None, the usual back-off applies. If
+        `tried` is false, the consumer has not tried to process the messages, so requeuing them
+        counts no attempt and has no back-off.
         """
         found = self._find(owner, tag, bits, now)
         if found is None:
@@ -487,7 +493,7 @@ class Broker:
         return (held, bits) if bits else None
 
     def damaged(self, held: Unacked, detail: str, now: int) -> None:
-        """Set aside a delivery whose stored bytes fail their checksum, so that it blocks nothing.
+        """Withdraw a delivery whose stored bytes fail their checksum, so that it blocks nothing.
 
         The delivery's messages become dead letters. If they are dead letters already, they are held
         back until the next start.
@@ -505,14 +511,14 @@ class Broker:
     # --- time ---------------------------------------------------------------------------------
 
     def set_times(self, times: Times, now: int) -> None:
-        """Apply new clock offsets, after the system clock has jumped or a client confirmed it."""
+        """Apply new clock offsets, after a clock jump or after a client has confirmed the time."""
         state = self.state
         before, state.times = state.times, times
         state.dedup.set_offset(times.day_offset)
         if times.day_offset >= before.day_offset:
             return
-        # The clock was set back. Delayed messages that only the wrong time had made due are delayed
-        # again, unless they have already been delivered.
+        # The clock was set back, so some delayed messages became due only because the clock was
+        # wrong. Delay these messages again, unless they have already been delivered.
         for batch in state.batches.values():
             for entry in batch.all_entries():
                 early = entry.due_ms > times.of_day(now)
@@ -575,9 +581,10 @@ class Broker:
         stalled: dict[Queue, int] = {}  # the tag of each exclusive queue's oldest unacked delivery
         for held in self.state.deliveries.overdue(now, _SWEEP):
             queue = held.entry.queue
-            # Handlers that use ordering keys settle messages out of order. So in an exclusive
-            # queue, any delivery after the oldest may just have waited for an earlier message with
-            # its ordering key, and is not blamed for the timeout.
+            # A handler that keeps order only within each ordering key settles messages out of
+            # order. So in a queue with an exclusive consumer, a delivery may have timed out only
+            # because it waited for an earlier message with the same key. Only the oldest unacked
+            # delivery is blamed for the timeout.
             waited = queue.exclusive and held.tag > stalled.setdefault(
                 queue, next(iter(queue.held))
             )
@@ -624,7 +631,7 @@ class Broker:
         return before - queue.messages
 
     def peek(self, name: str, batches: int, offset: int = 0, pos: int = 0) -> list[QueueEntry]:
-        """Return up to `batches` durable entries, including unacked ones.
+        """Return up to `batches` durable entries of a queue, including unacked ones.
 
         The entries begin at the queue position `pos` if that is given, or else after the first
         `offset` entries.
@@ -681,7 +688,8 @@ class Broker:
 
         The batch is not delivered until the record is durable and `taken_in` is called.
 
-        `fields` are the fields of a `StoredBatch`, without its sequence number.
+        `fields` are the batch's id, sender, routing key, message count, expiry and `packed` value,
+        as in `StoredBatch`.
         """
         state = self.state
         # The batch is written as a COPY record, which needs the number of an earlier record as the
@@ -728,11 +736,11 @@ class Broker:
         return lsn
 
     def copy_dedup(self, before: int, most: int) -> bool:
-        """Write up to `most` slices (groups of ids) of the deduplication table to the journal.
+        """Write part of the deduplication table to the journal again, for compaction.
 
-        This applies to the slices whose present records may lie before the record `before`.
-
-        Returns whether more such slices are left.
+        The table is divided into slices, which are groups of batch ids. This writes up to `most` of
+        the slices whose journal records may be older than the record number `before`. Returns
+        whether more such slices are left.
         """
         dedup = self.state.dedup
         slices = list(islice(dedup.before(before), most + 1))
@@ -761,8 +769,8 @@ class Broker:
             "messages_unacked": sum(queue.unacked for queue in queues),
             "messages_delayed": sum(queue.delayed for queue in queues),
             "messages_onex": sum(queue.foreign_messages for queue in queues),
-            # Count the sealed messages in queues whose consumers all take only an extension's kind
-            # of message.
+            # Count the sealed messages that nobody can receive, because all of their queue's
+            # consumers take only another kind of message (one that an extension adds).
             "messages_nobody_takes": sum(
                 queue.messages - queue.foreign_messages
                 for queue in queues

@@ -40,7 +40,7 @@ class SavedBatch(msgspec.Struct, frozen=True, array_like=True):
     """The batch's encoded `CopyRecord`."""
     size: int
     place: bytes
-    """`StoredBatch.place`, little-endian."""
+    """The batch's location in the journal (`StoredBatch.place`), as little-endian bytes."""
     crashes: list[bytes]
     """The batch's encoded `CrashRecord` objects."""
 
@@ -52,11 +52,13 @@ class SavedState(msgspec.Struct, frozen=True, array_like=True):
     topology: bytes
     """An encoded `TopologyRecord`."""
     pages: list[tuple[int, list[PageSummary]]]
-    """Each queue's id, with the summaries of its pages."""
+    """Each queue's id, with a summary of each of its pages (runs of waiting batches on disk)."""
     batches: list[bytes]
     """The batches that are saved individually and not in pages, see `unpack_batches`."""
     ended: list[tuple[str, int]]
-    """The large payloads whose queue of chunks is about to be deleted."""
+    """The client and id of each large payload that is about to be deleted, because no queue holds
+    its message any more.
+    """
     seen: list[SavedSlice]
     """Batches remembered for deduplication."""
 
@@ -81,8 +83,8 @@ class Collector:
         """Begin to collect the state after `lsn`, the last record that was appended."""
         self.lsn = lsn
         self.failed = False
-        """Whether this checkpoint must be abandoned, because a batch changed before its record was
-        on disk. That is rare, and the next checkpoint succeeds.
+        """Whether this checkpoint must be abandoned, because a batch changed before its journal
+        record was on disk. That is rare, so the next checkpoint is likely to succeed.
         """
         self._state = state
         self._pager = pager
@@ -90,16 +92,17 @@ class Collector:
         self._topology = topology.snapshot()[1]
         self._pages = pager.summaries()
         self._ended = state.payloads.ended()
-        # Save the record number (lsn) of each slice of the deduplication table now. Compaction may
-        # write a slice to the journal again while we collect, and a crash could lose that newer
-        # record.
+        # The deduplication table is divided into slices, each of which knows the number (lsn) of
+        # its journal record. Save these numbers now: compaction may write a slice to the journal
+        # again while we collect, and a crash could lose that newer record.
         self._slices = [(slice_, slice_.lsn) for slice_ in state.dedup.closed()]
         self._left = dict(state.batches)
         self._rows: dict[Queue, list[PageRow]] = {}
         self._batches: list[tuple[int, SavedBatch]] = []
         self._packed: list[bytes] = []
-        """Collected batches, encoded step by step: encoding all at once would block the event
-        loop."""
+        """The collected batches, encoded. Each step encodes its own batches, because encoding all
+        of them at once would block the event loop.
+        """
         self._seen: list[SavedSlice] = []
 
     def keep(self, batch: StoredBatch) -> None:
@@ -151,7 +154,7 @@ class Collector:
             self._batches = []
 
     def _make_pages(self, queue: Queue, rows: list[PageRow]) -> Iterator[None]:
-        """Store the batches `rows` in new pages that only the checkpoint uses, not the queue."""
+        """Write the batches `rows` to new pages on disk, which only the checkpoint uses."""
         left = {row[0]: row for row in rows}
         pages = self._pages.setdefault(queue, [])
         for run in list(between(sorted(left), pages, self._pager.most)):
@@ -160,8 +163,8 @@ class Collector:
             self._pager.store.free(page.ref)
             yield
         pages.sort(key=itemgetter(0))
-        # The remaining batches lie within the range of an existing page. Pages must not overlap, so
-        # these batches are saved individually.
+        # The remaining batches lie between the first and the last batch of an existing page on
+        # disk. Pages must not overlap, so these batches are saved individually.
         self._batches += [(seq, _copy_of_row(queue, row)) for seq, row in left.items()]
 
     def saved(self) -> SavedState:

@@ -138,8 +138,8 @@ class DeadLetters:
                 found = ()
             for target in found[: self._state.bounds.max_targets]:
                 # Skip a queue that holds a large payload's chunks, because after a restart a dead
-                # letter there would be mistaken for a chunk. Also skip queues that the guard
-                # forbids.
+                # letter there would be mistaken for a chunk. Also skip a queue if `guard`, which
+                # applies the access rules, keeps these dead letters out of it.
                 if parse_queue(target.spec.name) is not None or not self.guard(spec, target.spec):
                     continue
                 try:
@@ -151,8 +151,9 @@ class DeadLetters:
             return targets
         dead = self._topology.dead_queue(queue)
         if dead.spec.owner != spec.owner:
-            # The dead-letter queue has a different owner. Call the guard only so that it reports
-            # this, and ignore its answer: the messages have no other place to go.
+            # The dead-letter queue has a different owner than the queue itself. Call `guard`, which
+            # applies the access rules, only so that it can report this. Ignore its answer, because
+            # the messages have no other place to go.
             self.guard(spec, dead.spec)
         return [dead]
 
@@ -168,9 +169,9 @@ class DeadLetters:
             self.dead_letter(entry, bits, "expired", "", now)
 
     def set_aside(self, entry: QueueEntry, bits: Bitmap, detail: str, now: int) -> None:
-        """Dead-letter messages that can't be read from the disk, or hold back such dead letters.
+        """Dead-letter messages that can't be read from the disk. None of them may be unacked.
 
-        None of them may be unacked.
+        Messages in a dead-letter queue can't be dead-lettered again, so they are held back there.
         """
         if entry.queue.is_dead:
             entry.held |= bits

@@ -36,8 +36,9 @@ from ciphermq.server.broker.records import DedupRecord
 
 _SLICE_ENTRIES: Final = 1024
 _SLICES: Final = 16
-"""The minimum number of slices (groups of batch ids that expire together) in a full table. An
-overflow drops the oldest slice, so it forgets at most a sixteenth of the batches.
+"""The deduplication table is divided into slices, which are groups of batch ids that expire
+together. A full table has at least this many slices. An overflow drops the oldest slice, so it
+forgets at most a sixteenth of the batches.
 """
 _SLICE_MS: Final = 2000
 _HALF: Final = 16
@@ -45,18 +46,22 @@ _HALF: Final = 16
 _WHOLE: Final = 2 * _HALF
 _ROW: Final = _WHOLE + 2
 _FORGOTTEN: Final = b"\xff\xff"
-"""The value that replaces a row's client number when the row's batch is forgotten."""
+"""Marks a row of the deduplication table as deleted. It replaces the row's client number."""
 _MAX_ROWS: Final = 0xFFFF
-"""How many rows an index entry can address, and so how many clients a row can name."""
+"""The most rows that one slice (a part of the deduplication table) can have, because an index entry
+has two bytes for the row. This also keeps the number of the slice's clients within two bytes.
+"""
 
 _INDEX: Final = Struct(">HHI")
-"""An index entry: 16 bits of a batch id's hash (the tag), the batch's row, and the number of the
-`Slice` with that row.
+"""The layout of an entry in the deduplication table's index: 16 bits of a batch id's hash (the
+tag), the number of the batch's row, and the number of the `Slice` that contains the row.
 """
 _ENTRY: Final = _INDEX.size
 _TAG: Final = Struct(">H")
 _TAG_SHIFT: Final = 40
-"""The position of the tag in the hash, above all the bits that choose a bucket."""
+"""Where an index entry's 16-bit tag is taken from in the hash of a batch id. The tag lies above all
+the bits that choose a bucket.
+"""
 _NUMBER: Final = 0xFFFFFFFF
 _SHORT: Final = 8 * _ENTRY
 """An index bucket of up to this many bytes isn't searched for entries of expired batches."""
@@ -67,7 +72,7 @@ Ref = tuple[int, int, int, int]
 
 
 class SliceStore(Protocol):
-    """Keeps complete slices of the deduplication table on disk, beside the queues' pages."""
+    """Stores completed parts of the deduplication table (`Slice` objects) on disk."""
 
     def write(self, data: bytes) -> Ref:
         """Store a `Slice`. This never fails: data that the disk can't take stays in memory."""
@@ -91,10 +96,13 @@ class Slice:
         self.oldest_ms = now
         self.newest_ms = now
         self.clients: dict[str, bytes] = {}
-        """Each client's two-byte number, counted from 0, with which its rows end."""
+        """A two-byte number for each client, counted from 0. Each row ends with the number of the
+        client that published the row's batch.
+        """
         self.rows = bytearray()
         self.count = 0
-        """How many batches the slice contains, without forgotten ones."""
+        """How many batches the slice contains, not counting those that `Dedup.forget` has removed.
+        """
         self.ref: Ref | None = None
         """Where the slice is stored, or None if it is only in memory.
 
@@ -130,8 +138,8 @@ class Dedup:
     def set_offset(self, offset_ms: int) -> None:
         """Shift the stored times after the system clock has jumped, so that ages stay the same.
 
-        Callers pass monotonic times. The table stores times of day, because it outlives the
-        process.
+        `offset_ms` is the time of day minus the monotonic time. Callers pass monotonic times to the
+        other methods, but the table stores times of day, because it outlives the process.
         """
         jump_ms, self._offset_ms = offset_ms - self._offset_ms, offset_ms
         for slice_ in self._slices:
@@ -150,7 +158,7 @@ class Dedup:
         return int.from_bytes(self._contents(slice_)[1][at + _HALF : at + _WHOLE], "big")
 
     def _locate(self, client: str, key: bytes) -> tuple[Slice, int] | None:
-        """Return the slice that remembers the batch with the id `key`, and its row's offset."""
+        """Return the part of the table that has the batch id `key`, and the row's byte offset."""
         mixed = hash(key)
         bucket, tag = self._index[mixed & self._mask], _TAG.pack(mixed >> _TAG_SHIFT & _MAX_ROWS)
         at = bucket.find(tag)
@@ -174,7 +182,7 @@ class Dedup:
         return number != _FORGOTTEN and clients[int.from_bytes(number, "big")] == client
 
     def _contents(self, slice_: Slice) -> tuple[dict[str, bytes] | list[str], bytes | bytearray]:
-        """Return the clients and the rows of a slice, from memory or from the store.
+        """Return the client names and the rows of a part of the table, from memory or disk.
 
         A stored slice keeps its clients in a list, in the order of their numbers: with a thousand
         clients, building a dict would take longer than the rest of the lookup.
@@ -225,7 +233,7 @@ class Dedup:
         self._add_to_index(key, row, slice_.number)
 
     def _add_to_index(self, key: bytes, row: int, number: int) -> None:
-        """Add an index entry. If its bucket is long, remove stale entries from the front first."""
+        """Add an index entry. If its bucket is long, first drop expired entries from the front."""
         mixed = hash(key)
         spot = mixed & self._mask
         bucket = self._index[spot]
@@ -281,7 +289,7 @@ class Dedup:
         slice_.ref = None
 
     def sweep(self, now: int) -> bool:
-        """Forget the oldest slice if the deduplication window has passed; return whether it has."""
+        """Forget the oldest group of batches if it has expired; return whether it had."""
         deadline = self.next_deadline()
         if deadline is None or deadline > now:
             return False
@@ -295,15 +303,15 @@ class Dedup:
     # --- in the journal -----------------------------------------------------------------------
 
     def before(self, lsn: int) -> Iterator[Slice]:
-        """Return the table's slices whose journal records may lie before the record `lsn`.
+        """Return the parts of the table whose journal records may be older than record `lsn`.
 
-        No batch is added to these slices later.
+        No batch is added to these parts later.
         """
         self._closed = True
         return (slice_ for slice_ in list(self._slices) if slice_.lsn < lsn and slice_.count)
 
     def record(self, slice_: Slice) -> DedupRecord:
-        """Return the record that writes a slice's remembered batches to the journal again."""
+        """Return a journal record with all batches that one part of the table remembers."""
         numbered, rows = self._contents(slice_)
         clients, rows = list(numbered), bytes(rows)
         parts: dict[str, list[bytes]] = {}
@@ -332,8 +340,9 @@ class Dedup:
 
     def recovered(self, now: int) -> None:
         """After a replay, sort the remembered batches by time, and forget the expired ones."""
-        # A slice that was dated while the clock was ahead would delay the expiry of all later
-        # slices.
+        # If the clock was ahead, a slice (a group of batch ids) may be dated in the future. Slices
+        # expire in order, so that slice would delay the expiry of all later ones. So give it the
+        # present time.
         for slice_ in self._slices:
             slice_.newest_ms = min(slice_.newest_ms, now + self._offset_ms)
         self._slices = deque(sorted(self._slices, key=lambda slice_: slice_.newest_ms))
@@ -344,14 +353,14 @@ class Dedup:
     # --- in checkpoints -----------------------------------------------------------------------
 
     def closed(self) -> list[Slice]:
-        """Return the table's non-empty slices for a checkpoint. Later batches begin a new one."""
+        """Return the non-empty parts of the table for a checkpoint, and add no more to them."""
         self._closed = True
         return [slice_ for slice_ in self._slices if slice_.count]
 
     def store_slice(self, slice_: Slice) -> Ref | None:
-        """Store a slice from `closed` on disk, unless it is there already; return its location.
+        """Move a part of the table to the disk, unless it is there already; return its location.
 
-        Returns None if the slice has expired, or if there is no store.
+        The part must come from `closed`. Returns None if it has expired, or if there is no store.
         """
         if self.store is None or self._numbered.get(slice_.number) is not slice_:
             return None

@@ -25,8 +25,9 @@ Their messages can still be acknowledged, as long as no other consumer has recei
 """
 
 CANDIDATE_ISOLATION: Final = 10.0  # limit
-"""Seconds for which a consumer that has a poison-message candidate gets no other delivery. Most
-crashes happen at once, and a long-running handler must not keep the consumer from other messages.
+"""Seconds for which a consumer gets no other delivery after it got messages that are suspected of
+crashing consumers. The time is limited because most crashes happen at once, and a long-running
+handler must not keep the consumer from other messages.
 """
 
 
@@ -49,12 +50,14 @@ class ConnectionDeliveries:
         self.consumers: dict[int, Consumer] = {}
         self.held: dict[int, Unacked] = {}
         self.isolated = 0
-        """How many of the deliveries are isolated, because they may contain a poison message."""
+        """How many of the connection's deliveries may contain a poison message and are therefore
+        isolated: their consumers get no other delivery for now.
+        """
         self.late: dict[int, tuple[QueueEntry, Bitmap]] = {}
         """Deliveries that timed out recently, by tag."""
         self.stalled_on: dict[int, tuple[int, Bitmap]] = {}
-        """For each consumer, the message at which it last stalled until an ack timeout: the
-        position of the message's entry, and the message's bit.
+        """For each consumer, the message that it was working on when an ack timeout last occurred.
+        The value is the position of the message's queue entry, and the message's bit in that entry.
         """
 
 
@@ -326,12 +329,12 @@ class Deliveries:
                 self._wake(consumer.queue)
 
     def end_isolations(self, now: int, most: int) -> None:
-        """Stop isolating poison-message candidates after `CANDIDATE_ISOLATION` seconds."""
+        """Resume deliveries to consumers that have had a suspected poison message long enough."""
         for held in self.isolations.due(now, most):
             self._isolate(held, self._connection(held.owner), -1)
 
     def is_isolating(self, owner: object) -> bool:
-        """Whether the connection has an isolated delivery of poison-message candidates."""
+        """Whether the connection has suspected poison messages that are still in isolation."""
         connection = self._connections.get(id(owner))
         return connection is not None and connection.isolated > 0
 

@@ -23,18 +23,20 @@ class DeliveryHistory(msgspec.Struct, gc=False, eq=False, weakref=False):
     """When the entry came into its queue, or 0 if that was when its batch was published."""
     dead: DeadInfo | None = None
     attempts: Levels = msgspec.field(default_factory=dict)
-    """How often a delivery of each message has failed."""
+    """For each message, how often a delivery has failed."""
     deliveries: Levels = msgspec.field(default_factory=dict)
-    """How often each message was delivered and requeued, whether or not an attempt counted."""
+    """For each message, how often it was delivered and requeued, even if that did not count as a
+    failed attempt.
+    """
     crashes: Levels | None = None
-    """How often a consumer crashed or timed out while it had each message unacked."""
+    """For each message, how often a consumer crashed or timed out while the message was unacked."""
     due_ms: int = 0
     """When the entry's messages may first be delivered, or 0 if they are due already."""
     was_due_ms: int = 0
     """When the entry's delay ended, or 0 if it had none. This is not stored in the journal."""
     backs_off: bool = False
-    """Whether `due_ms` is the end of a retry's back-off, not of a delay that the sender chose. A
-    cluster retries a batch by publishing it again.
+    """Whether `due_ms` is the end of a retry's back-off, and not of a delay that the sender chose.
+    This occurs in a cluster, which retries a batch by publishing it again with a due time.
     """
 
     @property

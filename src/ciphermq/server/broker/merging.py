@@ -21,20 +21,23 @@ from ciphermq.server.broker.records import MergeRecord, RecordKind
 from ciphermq.server.broker.state import BrokerState
 
 _SAME_TIME_MS: Final = 60_000
-"""Dead letters with the same reason and detail are given one timestamp if they are at most this far
-apart.
+"""When dead letters are merged into one entry, those with the same reason and detail share one
+timestamp if they are at most this many milliseconds apart.
 """
 _SAME_EXPIRY_MS: Final = 1000
-"""The most by which merging may bring a message's expiry forward."""
+"""Two entries of a batch are merged only if their expiry times differ by at most this many
+milliseconds. The merged entry expires at the earlier time.
+"""
 _MAX_REASON_BYTES: Final = 32 * 1024
-"""Maximum size of one entry's reasons, as JSON. In RabbitMQ they are in a header, which must fit a
-frame (128 KiB by default)."""
+"""Maximum size of the dead-letter reasons of one entry's messages, as JSON. In a cluster the
+reasons are in a RabbitMQ header, which must fit into a frame (128 KiB by default).
+"""
 _PART_BYTES: Final = 32
 """The approximate size of a `DeadPart`, without its reason and detail."""
 
 
 def merge_siblings(state: BrokerState, entry: QueueEntry) -> None:
-    """Let an entry take over the messages of its batch's other entries in the same queue.
+    """Merge into `entry` the batch's other entries in the same queue.
 
     This applies only to entries that were never delivered from that queue: other entries have
     delivery counts of their own.
@@ -112,7 +115,7 @@ class ReasonMerger:
 
 
 def split_reasons(dead: DeadInfo, bits: Bitmap) -> list[tuple[DeadInfo, Bitmap]]:
-    """Group the messages `bits` by their reason. The returned reasons have no `parts`."""
+    """Split the dead letters `bits` into groups that each have a single reason."""
     if not dead.parts:
         return [(dead, bits)]
     found = []

@@ -17,8 +17,8 @@ from ciphermq.server.broker.queues import FOREIGN_VERSION, VERSION_SHIFT, Stored
 
 _KEY: Final = f"uuid{FOREIGN_VERSION}"
 _EXTENSION: Final = "v1"
-"""The extension that handles the messages which are not sealed batches (foreign messages). A
-journal doesn't record this name, so the core needs it to tell the user what to install.
+"""The name of the extension that handles messages which are not sealed batches. The journal doesn't
+record this name, so the core has to know it to tell the user what to install.
 """
 
 
@@ -36,16 +36,22 @@ class MessageIndex(Protocol):
 
 
 class MessageKind(msgspec.Struct, frozen=True, kw_only=True):
-    """A kind of message that an extension adds, and the rules for consumers that take only it."""
+    """A kind of message that an extension adds, with the rules for its own consumers.
+
+    These are the consumers that take only this kind of message, and no sealed batches.
+    """
 
     protocol: str
-    """The protocol of these consumers, as it is shown to operators."""
+    """The protocol that this kind's consumers speak, as it is shown to operators."""
     has_ack_timeout: bool
-    """Whether the queue's ack timeout applies to these consumers."""
+    """Whether the queue's ack timeout applies to consumers that take only this kind of message."""
     redelivery_takes_credit: bool
-    """Whether a redelivery uses up these consumers' credit, as a first delivery does."""
+    """Whether a redelivery uses up the credit of this kind's consumers, as a first delivery does.
+    """
     acks_linger: bool
-    """Whether the journal may defer an ack of such a message, to sync it with the next record."""
+    """Whether the journal may wait with writing an ack of such a message, so that the ack shares a
+    disk sync with the next record.
+    """
     new_index: Callable[[], MessageIndex]
 
 

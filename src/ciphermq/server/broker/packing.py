@@ -1,6 +1,7 @@
 """Packs a batch's publish time, size and location in the journal into one integer.
 
-One integer takes 48 bytes of memory, and three take 112. Pages store the packed integer unchanged::
+One integer takes 48 bytes of memory, and three take 112. When waiting batches move to pages on
+disk, the packed integer is stored unchanged. `place` is the location in the journal::
 
     place | size (32 bits) | publish time in ms (48 bits)
 """
@@ -16,7 +17,9 @@ TIME: Final = (1 << SIZE_SHIFT) - 1
 SIZE: Final = (1 << _SIZE_BITS) - 1
 PLACE_SHIFT: Final = SIZE_SHIFT + _SIZE_BITS
 PLACED: Final = 1 << PLACE_SHIFT
-"""A `StoredBatch.packed` of at least this value includes the batch's location in the journal."""
+"""The lowest bit of the journal location in `StoredBatch.packed`. A smaller value means that the
+batch's location is not known yet.
+"""
 
 
 def pack(published_ms: int, size: int, place: int = 0) -> int:

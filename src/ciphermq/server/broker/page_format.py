@@ -13,7 +13,9 @@ import msgspec
 PageRef = tuple[int, int, int, int]
 """Where a page is stored, in the engine's own format."""
 PageRow = tuple[int, int, int, int, int, str, str]
-"""``(seq, id, packed, count, expires ms, sender, routing key)`` of a batch, as in `StoredBatch`."""
+"""A batch's row in a page: ``(seq, id, packed, count, expires ms, sender, routing key)``. The
+values mean the same as in `StoredBatch`.
+"""
 
 
 class PageSummary(NamedTuple):
@@ -36,7 +38,10 @@ _PACKED: Final = 24
 
 
 class _Columns(msgspec.Struct, frozen=True, array_like=True):
-    """A page as it is stored: each column has one little-endian value for each batch."""
+    """The stored form of a run of waiting batches: one column of values for each field.
+
+    Each column has one little-endian value for each batch.
+    """
 
     seqs: bytes
     ids: bytes

@@ -6,8 +6,9 @@ memory as a *page*: their metadata in columns, some 60 bytes each, which the eng
 `QueuePage` stays in memory, with the sums that counting, purging and compaction need. When
 everything before a page has been delivered, the whole page is read back.
 
-Only *plain* entries go into pages, see `QueuePage`: only their queue and the table of batches refer
-to them, and they can be rebuilt from the batch alone. All other entries stay in memory.
+Only *plain* entries go into pages. A plain entry is a whole sealed batch that was never delivered
+and is in only one queue. Only its queue and the table of batches refer to it, and it can be rebuilt
+from the batch alone. All other entries stay in memory.
 
 An expiry, or a record during a replay, may take a single batch out of a page: the batch then
 returns to memory, and the page marks its row as gone. A page is never changed on the disk.
@@ -37,20 +38,20 @@ The batches behind them go to the disk, in pages.
 """
 
 PAGE_BATCHES: Final = 1024  # limit
-"""The number of batches in a page. Writing or reading a page takes 2 ms of the event loop's
-time.
+"""The number of waiting batches that move to the disk together, as one page. Writing or reading a
+page takes 2 ms of the event loop's time.
 """
 
 
 _EXPIRY_QUANTUM_MS: Final = 250
 _READ_PAGES: Final = 16
-"""How many pages stay cached after a row was taken out of them, because the next row that is needed
-is often in the same page.
+"""How many pages (runs of waiting batches on disk) stay cached after one of their batches was read,
+because the next batch that is needed is often in the same page.
 """
 
 
 class PagingOptions(msgspec.Struct, frozen=True):
-    """How many batches of a queue stay in memory, and how many go into one page."""
+    """How many of a queue's waiting batches stay in memory, and how many form a page on disk."""
 
     resident: int = RESIDENT_BATCHES
     page: int = PAGE_BATCHES
@@ -98,7 +99,7 @@ class Pager:
     ) -> None:
         self.store = store
         self.batches = 0
-        """How many batches are in pages."""
+        """How many batches are in pages on disk, and not in memory."""
         self.copying: set[int] = set()
         """The sequence numbers of the batches that compaction is copying. Their location in the
         journal is about to change, so they stay in memory.
@@ -115,15 +116,16 @@ class Pager:
         self.most = options.page
         """How many batches a page has at most."""
         self.least_filed = 4 * options.page
-        """During a replay, the minimum number of entries that a queue gains between two calls of
-        `file`.
+        """During a replay, how many entries a queue must gain before the next attempt to move
+        entries to the disk.
         """
         self.most_replayed = self.front + self.least_filed
-        """The number of entries in memory at which a replay first calls `file` for a queue."""
+        """During a replay, a queue first moves entries to the disk when it has this many in memory.
+        """
         self._queues: dict[Queue, None] = {}
-        """Queues that may have pages."""
+        """Queues that may have waiting batches in pages on disk."""
         self._read: deque[QueuePage] = deque()
-        """The pages whose `rows` are cached, oldest first."""
+        """The pages whose content (`rows`) is cached in memory, oldest first."""
 
     def adopt(self, queue: Queue) -> None:
         """Allow a new queue's waiting batches to move to pages on disk.
@@ -139,7 +141,7 @@ class Pager:
     # --- from memory --------------------------------------------------------------------------
 
     def page_out(self, queue: Queue, durable: int) -> None:
-        """Move the oldest of a queue's `newest` entries into pages, while there are enough.
+        """Move entries from the back of a long queue to pages on disk, while there are enough.
 
         Only entries up to the journal record `durable` are moved, because later records are not on
         the disk yet.
@@ -165,7 +167,10 @@ class Pager:
             self._move(queue, plain)
 
     def file(self, queue: Queue, entries: dict[int, QueueEntry]) -> None:
-        """Move some `entries`, keyed by `pos`, into pages during a replay. The oldest stay."""
+        """During a replay, move all but a queue's oldest `entries` (by position) to the disk.
+
+        Entries that can't go into a page, or would fill less than half of one, stay in memory.
+        """
         if not queue.sealed.pageable:
             return
         later = sorted(entries)[self.front :]
@@ -178,7 +183,10 @@ class Pager:
         return not entry.held and entry.batch.seq not in self.copying and self.is_whole(entry)
 
     def is_whole(self, entry: QueueEntry) -> bool:
-        """Whether an entry can be rebuilt from its batch alone, ignoring whether it is unacked."""
+        """Whether an entry has no state beyond its batch's, so that a page on disk can store it.
+
+        This ignores whether the entry is unacked.
+        """
         batch = entry.batch
         return (
             entry.history is None
@@ -192,7 +200,7 @@ class Pager:
         )
 
     def _move(self, queue: Queue, entries: list[QueueEntry]) -> None:
-        """Move sorted entries that pass `_is_plain` from memory into a new page."""
+        """Move entries from memory into a new page on disk. They must be sorted by position."""
         rows: list[PageRow] = []
         for entry in entries:
             batch = entry.batch
@@ -200,8 +208,8 @@ class Pager:
                 self.observer.keep(batch)
             rows.append(row_of(batch))
             del self._batches[batch.seq]
-            # Break the reference cycle between batch and entry, because the garbage collector
-            # doesn't track them.
+            # The batch and the entry refer to each other, and the garbage collector doesn't track
+            # either of them. So break the cycle, or they would never be freed.
             batch.entries = None
         page = self.page_of(queue, rows)
         if page.expires_ms:
@@ -263,7 +271,7 @@ class Pager:
         return entries
 
     def _forget(self, page: QueuePage) -> None:
-        """Free a page that is read or dropped."""
+        """Free the storage and the timer of a page whose batches were read back or dropped."""
         self.store.free(page.ref)
         self.batches -= page.batches
         if page.expires_ms:
@@ -317,7 +325,7 @@ class Pager:
         return entries
 
     def copies(self, page: QueuePage) -> list[QueueEntry]:
-        """Return temporary entries that describe a page's batches. The batches stay in the page."""
+        """Return temporary queue entries for the batches of a page, which stay on the disk."""
         entries = []
         for at, row in enumerate(self._rows(page)):
             seq, batch_id, packed, count, expires_ms, sender, key = row
@@ -389,10 +397,10 @@ class Pager:
         return found
 
     def follow_ttl(self, queue: Queue) -> None:
-        """Set the timers of a queue's pages for its new time to live, without reading them.
+        """Reschedule the expiry of a queue's pages on disk, after its time to live has changed.
 
-        A timer may fire early. That is harmless, because `expired` checks each row and sets the
-        next timer.
+        The pages are not read, so a timer may fire early. That is harmless, because `expired`
+        checks each batch and sets the next timer.
         """
         ttl_ms = queue.spec.ttl_ms
         if not ttl_ms:
@@ -407,7 +415,7 @@ class Pager:
     # --- compaction ---------------------------------------------------------------------------
 
     def in_segment(self, segment: int) -> tuple[int, QueuePage | None]:
-        """Return how many batches in pages have their bytes in `segment`, and one such page."""
+        """Return how many paged-out batches lie in a journal segment, and one of their pages."""
         found, some = 0, None
         for queue in self._queues:
             for page in queue.sealed.pages:
@@ -422,7 +430,7 @@ class Pager:
         return page.entries
 
     def close(self, page: QueuePage) -> None:
-        """Store a page again after `open`, unless its batches were needed or removed meanwhile."""
+        """Write a page to disk again after `open`, unless it was consumed or removed meanwhile."""
         entries, queue = page.entries, page.queue
         if entries is None:
             return
@@ -451,14 +459,17 @@ class Pager:
             store.free(before)
 
     def summaries(self) -> dict[Queue, list[PageSummary]]:
-        """Return the summaries of all pages for a checkpoint, except those opened by `open`."""
+        """Return a summary of each page that is on disk, for a checkpoint.
+
+        Pages that `open` has brought into memory are left out.
+        """
         return {
             queue: [summary_of(page) for page in queue.sealed.pages if page.entries is None]
             for queue in self._queues
         }
 
     def restore(self, queue: Queue, summary: PageSummary) -> None:
-        """Add a page that a checkpoint names."""
+        """Add a page of waiting batches to its queue, from the page's summary in a checkpoint."""
         page = QueuePage(queue, summary.first, summary.last)
         page.batches, page.messages, page.size = summary.batches, summary.messages, summary.size
         page.gone = int.from_bytes(summary.gone, "little")
@@ -481,7 +492,7 @@ def _page_at(queue: Queue, pos: int) -> QueuePage | None:
 
 
 def _put_back(entries: list[QueueEntry]) -> None:
-    """Put entries back in the ready queue: they lie within a page's range, but stay in memory."""
+    """Return entries to their ready queue, because they can't go to disk with their neighbours."""
     for entry in entries:
         if entry.ready:
             entry.queue.sealed.put_back(entry)
@@ -509,9 +520,10 @@ def summary_of(page: QueuePage) -> PageSummary:
 def between(
     positions: list[int], pages: Sequence[QueuePage | PageSummary], most: int
 ) -> Iterator[list[int]]:
-    """Split ascending positions into runs of up to `most` that have no page between them.
+    """Split ascending queue positions into runs of up to `most`, each of which can become a page.
 
-    Positions inside a page's range are left out, so that pages never overlap.
+    Pages must never overlap. So a run ends where one of the existing `pages` begins, and positions
+    inside an existing page's range are left out.
     """
     run: list[int] = []
     at = bisect_left(pages, positions[0], key=_last) if positions else 0

@@ -26,8 +26,8 @@ from ciphermq.server.broker.queues import Queue, StoredBatch
 from ciphermq.server.broker.times import Times
 
 _OVERHEAD_FRACTION: int = 16
-"""Sealing may add up to a sixteenth to a payload's size, because each chunk carries a key for each
-receiver.
+"""The limit on a payload's sealed size is its plain size plus this fraction (a sixteenth). The
+margin is for what sealing adds: each chunk carries a key for each receiver.
 """
 
 
@@ -95,10 +95,13 @@ class _Payload:
         """The chunks in order, beginning with chunk 1."""
         self.size = 0
         self.manifest_seq = 0
-        """The sequence number of the payload's manifest, or 0 if there is none yet."""
+        """The sequence number of the message that stands for the payload (its manifest), or 0 if
+        the sender has not published that message yet.
+        """
         self.messages: set[int] = set()
-        """The sequence numbers of the payload's manifests that are still in a queue. There can be
-        several, because a move from another engine stores a separate manifest for each queue.
+        """The sequence numbers of the messages that stand for the payload (its manifests) and are
+        still in a queue. There can be several, because a move from another engine stores a separate
+        manifest for each queue.
         """
         self.touched_ms = 0
         """When the last chunk arrived, or 0 if the idle timeout has not started yet."""
@@ -123,15 +126,20 @@ class Payloads:
         self._idle_ms = idle_ms
         self._found: dict[tuple[str, int], _Payload] = {}
         self.found: Mapping[tuple[str, int], object] = self._found
-        """A read-only view of all payloads. While it is empty, no batch is a part of a payload."""
+        """A read-only view of all payloads. If it is empty, callers can skip checking whether a
+        batch belongs to a large payload.
+        """
         self._new: list[_Payload] = []
         """New payloads, whose idle timeout starts at the next call of `due`."""
         self._open: dict[tuple[str, int], _Payload] = {}
-        """Payloads whose sender has not published the manifest yet, the longest idle first."""
+        """Payloads that are still being uploaded. The one that has been idle longest comes first.
+        """
         self._ended: dict[tuple[str, int], _Payload] = {}
-        """Payloads whose manifest is in no queue any more."""
+        """Payloads that can be deleted, because no queue holds the message that stands for them."""
         self._held: Counter[tuple[str, int]] = Counter()
-        """Payloads that are retained even if their manifest is in no queue here, see `hold`."""
+        """How often `hold` was called for each payload. Such a payload is kept even if no queue
+        here has a message that stands for it.
+        """
         self._leaving: list[list[StoredBatch]] = []
         """The chunks of deleted queues, which still have to be removed."""
         self.left: Sequence[object] = self._leaving
@@ -173,7 +181,10 @@ class Payloads:
             self._new.append(payload)
 
     def remove_queue(self, queue: Queue) -> bool:
-        """Note that a queue is deleted; return whether `leaving` will hand out its chunks later."""
+        """Note that a queue is deleted; return whether it has chunks that must still be removed.
+
+        `leaving` returns those chunks later, a few at a time.
+        """
         name = naming.parse_queue(queue.spec.name)
         payload = None if name is None else self._found.pop(name, None)
         if payload is None:
@@ -205,9 +216,9 @@ class Payloads:
         Returns the stored chunk, or the sequence number of the stored manifest. Returns None if the
         batch is new, or is not part of a payload.
 
-        A sender that was killed may seal and send a chunk again although it had arrived. Raises
-        `BadRequest` for a chunk that is out of order, and `ResourceLimit` when the payload becomes
-        too large.
+        Duplicates occur when a sender is killed, and afterwards seals and sends a chunk again that
+        had already arrived. Raises `BadRequest` for a chunk that is out of order, and
+        `ResourceLimit` when the payload becomes too large.
         """
         name = naming.parse_queue(routing_key)
         if name is None:
@@ -352,10 +363,10 @@ class Payloads:
         return oldest.touched_ms + self._idle_ms - times.of_retention(0)
 
     def due(self, now: int, most: int, times: Times) -> tuple[list[Queue], list[UnfinishedPayload]]:
-        """Return the queues to delete now, and the unfinished payloads among them.
+        """Return the chunk queues to delete now, and which of their payloads were unfinished.
 
-        The result has up to `most` payloads whose manifest is in no queue any more, and up to
-        `most` that were idle for too long.
+        The result has up to `most` payloads whose message is in no queue any more, and up to `most`
+        whose upload was idle for too long.
         """
         now = times.of_retention(now)
         for payload in self._new:

@@ -3,9 +3,9 @@
 These types share a module because each refers to the others: a queue to its entries, pages and
 consumers, an entry to its batch and its queue, a delivery to its entry and its consumer.
 
-Sealed batches and *foreign* messages (an extension's kind, see `message_kinds`) have a `ReadyQueue`
-each, since some consumers take only foreign ones. All other consumers get the oldest entry of
-either kind.
+A queue has one `ReadyQueue` for sealed batches, and another for *foreign* messages (a kind that an
+extension adds, see `message_kinds`), because some consumers take only foreign messages. All other
+consumers get the oldest entry of either kind.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from ciphermq.server.broker.ready import ReadyQueue
 from ciphermq.server.broker.rotation import ConsumerRotation
 
 UNTIL_DUE: Final = -1
-"""A special key in `Queue.parked`: the messages are held back until the entry's `due_ms`, which is
-a time of day and not a monotonic time.
+"""`Queue.parked` files held-back messages under the monotonic time when they become ready. This
+special key is for messages that wait for their entry's `due_ms` instead, which is a time of day.
 """
 
 
@@ -42,13 +42,15 @@ class Queue:
         self.id = queue_id
         self.spec = spec
         self.is_dead = spec.name.startswith(DEAD_PREFIX)
-        """Whether this is a ``dead.<queue>``, in which no message expires or is dead-lettered
-        again.
+        """Whether this is a dead-letter queue, named ``dead.<queue>``. Messages in such a queue
+        never expire, and are not dead-lettered again.
         """
         self.messages = 0
         """The number of messages in the queue: ready, held back, unacked or not yet durable."""
         self.foreign_messages = 0
-        """How many of `messages` are of an extension's kind, and not in sealed batches."""
+        """How many of `messages` are not in sealed batches, but are of a kind that an extension
+        adds.
+        """
         self.unacked = 0
         """Messages that were delivered and not settled."""
         self.batches = 0
@@ -63,20 +65,26 @@ class Queue:
         or redriven into this queue one by one.
         """
         self._dead_entries: dict[int, list[QueueEntry]] = {}
-        """The entries that are dead letters, by batch id. The id's low bits, which number the
-        messages in a batch, are left out. A client that searches for a message by the id that its
-        Outbox gave it reads every dead letter, so each look-up must be quick.
+        """An index of the entries that are dead letters, so that one can be found by its id without
+        a scan. A message's id is its batch's id plus its number in the batch, so the key is the id
+        without those low bits. Look-ups must be quick, because a client that searches the dead
+        letters for one of its Outbox's messages fetches each of them.
         """
         self._payload_bytes: dict[int, int] = {}
-        """The size of each large payload, by the `pos` of the entry that stands for it."""
+        """The size of each large payload, by the queue position of the message that stands for it.
+        """
         self.received = self.delivered = self.acked = 0
         """Messages received, delivered and acknowledged since the broker's start. These counters
         must never decrease, so a message counts as received only once it is durable.
         """
         self.switches = 0
-        """See `QueueInfo.switches`."""
+        """How often a delivery went to another consumer than the previous one, see
+        `QueueInfo.switches`.
+        """
         self.consumed_ms = 0
-        """See `QueueInfo.consumed_ms`."""
+        """The broker's start time, if messages were taken from the queue before that start, or else
+        0.
+        """
         self.last_consumer = 0
         """The number of the consumer that got the last delivery, or 0 if there is none."""
         self.consumers: ConsumerRotation[Consumer] = ConsumerRotation()
@@ -85,9 +93,9 @@ class Queue:
         self.held: dict[int, Unacked] = {}
         """The unacked deliveries, by tag."""
         self.parked: dict[QueueEntry, dict[int, Bitmap]] = {}
-        """Messages that are held back, by entry and by the monotonic time in ms when they become
-        ready. The time can also be `UNTIL_DUE`, or 0 for damaged messages, which never become
-        ready.
+        """The messages that are held back from delivery. For each entry, they are grouped by the
+        monotonic time in ms when they become ready. Two keys are special: `UNTIL_DUE` is for
+        delayed messages, and 0 is for damaged messages, which never become ready.
         """
         self.parked_messages = 0
         self.retried: dict[QueueEntry, None] = {}
@@ -202,7 +210,7 @@ class Queue:
         self.bytes += sign * page.size
 
     def count_payload(self, entry: QueueEntry, size: int) -> None:
-        """Count a large payload in the queue's size, until its manifest's `entry` is empty."""
+        """Add a large payload to the queue's size, until the `entry` that stands for it is gone."""
         self._payload_bytes[entry.pos] = size
         self.bytes += size
 
@@ -250,14 +258,14 @@ class Queue:
         return self._foreign if entry.batch.foreign else self.sealed
 
     def put_back(self, entry: QueueEntry, bits: Bitmap) -> None:
-        """Make these messages ready again, in their old place."""
+        """Make the messages `bits` ready again, in their old place in the queue."""
         was_ready = entry.ready
         entry.held &= ~bits
         if entry.ready and not was_ready:
             self._ready_queue(entry).put_back(entry)
 
     def park(self, entry: QueueEntry, bits: Bitmap, until_ms: int = 0) -> bool:
-        """Hold back these messages, which are not unacked, until `unpark`.
+        """Hold back the messages `bits` from delivery until `unpark`. None may be unacked.
 
         Returns whether these are the entry's first messages held back until `until_ms`, so that the
         caller needs a new timer.
@@ -318,7 +326,7 @@ class Queue:
         return first if first is not None and first.pos <= durable else None
 
     def take(self, entry: QueueEntry, bits: Bitmap) -> None:
-        """Take ready messages from the entry that `head` returned, by adding them to its `held`.
+        """Mark ready messages as taken (`held`). `entry` must be the one that `head` returned.
 
         The entry leaves the ready queue when it has no ready message left.
         """
@@ -327,7 +335,7 @@ class Queue:
         entry.held |= bits
 
     def ready_entries(self) -> Iterator[QueueEntry]:
-        """Iterate over entries with ready messages: new ones in order, then those put back."""
+        """Iterate over entries with ready messages: new ones in order, then requeued ones."""
         seen = set()
         fresh = heapq.merge(self.sealed.fresh, self._foreign.fresh, key=lambda entry: entry.pos)
         for entry in chain(fresh, self.sealed.returned, self._foreign.returned):
@@ -411,7 +419,7 @@ class QueuePage:
         """The `pos` of the page's first batch. The pages of a queue don't overlap."""
         self.last = last
         self.batches = self.messages = self.size = 0
-        """What is left in the page; `size` counts the bytes of the sealed batches."""
+        """How many batches, messages and sealed bytes are still in the page."""
         self.gone = 0
         """A bitmap of the page's rows whose batches were taken back into memory one by one."""
         self.sealing_span: tuple[int, int] | None = None
@@ -428,8 +436,8 @@ class QueuePage:
         self.rows: list[PageRow] | None = None
         """The page's content, cached for a while after one of its batches was taken out."""
         self.entries: list[QueueEntry] | None = None
-        """The page's entries while compaction has them in memory, or else None. The page then only
-        marks the entries' place in the queue.
+        """The page's entries while compaction has read them into memory, or else None. While the
+        entries are in memory, this object only marks their place in the queue.
         """
         self.summary: PageSummary | None = None
         """The page's summary from the last checkpoint, or None if the page has changed since."""
@@ -450,7 +458,9 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
     deadline_ms: int
     """When the delivery times out, or 0 if it never does."""
     filed_ms: int
-    """When the timer that checks `deadline_ms` is due; never later than the deadline."""
+    """When the timer that checks `deadline_ms` fires. This may be before the deadline, because
+    extending a deadline does not move the timer.
+    """
     candidates: bool = False
     """Whether the delivery's messages are suspected of crashing consumers (poison messages)."""
     isolated: bool = False
@@ -473,17 +483,19 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
         return self.tag <= consumer.stalled_tag or next(iter(consumer.held)) != self.tag
 
 
-# There may be millions of batches and entries, so both are compact: no garbage collector's header
-# (which also keeps the collector's passes short), numbers packed together, and a separate
-# `DeliveryHistory` for what only some entries need. A single waiting message takes some 300 bytes
-# here, without its payload.
+# There may be millions of batches and entries, so both classes are compact. They have no header for
+# the garbage collector, which also keeps the collector's passes short. Numbers are packed together,
+# and what only some entries need is in a separate `DeliveryHistory`. A single waiting message takes
+# some 300 bytes here, without its payload.
 #
 # Without the collector, a reference cycle would never be freed. Batch and entry refer to each
 # other, so `StoredBatch.remove_entry` breaks the cycle as soon as an entry is empty.
 
 
 FULL: Final = tuple(bitmap.full(count) for count in range(limits.MAX_BATCH_MESSAGES + 1))
-"""`bitmap.full` for each message count, so that all entries share these integers."""
+"""For each number of messages, the bitmap with all of their bits set. The bitmaps are computed
+once, so that all entries share these integers.
+"""
 
 VERSION_SHIFT: Final = 76
 """The position of the version in a UUID (RFC 9562 section 4.2)."""
@@ -496,10 +508,11 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     seq: int
     """The batch's sequence number: the number of the journal record that published it. A batch that
-    has moved here from another engine has the number of an empty ACK record instead.
+    was moved here from another engine has no such record, so an empty ACK record was written to
+    provide the number.
     """
     id: int
-    """The batch id as a number, which takes fewer bytes."""
+    """The batch id as an integer, which takes less memory than a bytes object."""
     sender: str
     routing_key: str
     count: int
@@ -591,7 +604,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     @property
     def backs_off(self) -> bool:
-        """See `DeliveryHistory.backs_off`."""
+        """Whether the entry waits for a retry, and not for a delay that its sender chose."""
         return self.history is not None and self.history.backs_off
 
     @property
@@ -629,7 +642,10 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
         return at_ms
 
     def raise_levels(self, bits: Bitmap, *, attempts: bool) -> None:
-        """Count a delivery of `bits` that was requeued; with `attempts`, a failed attempt too."""
+        """Count that the messages `bits` were delivered and requeued.
+
+        With `attempts`, also count a failed delivery attempt.
+        """
         if self.history is None:
             self.history = DeliveryHistory()
         bitmap.raise_levels(self.history.deliveries, bits)
@@ -638,12 +654,12 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     @property
     def crashes(self) -> Levels:
-        """See `DeliveryHistory.crashes`."""
+        """For each message, how often a consumer crashed or timed out while it was unacked."""
         return (self.history and self.history.crashes) or {}
 
     @property
     def candidates(self) -> Bitmap:
-        """The messages that are poison-message candidates, see `assignment`."""
+        """The messages that are suspected of crashing consumers (poison-message candidates)."""
         if self.history is None or self.history.crashes is None:
             return 0
         bits = 0
@@ -741,8 +757,10 @@ class Consumer:
         """Whether redeliveries cost the consumer no credit."""
         self.ack_timeout_ms = queue.spec.ack_timeout_ms
         """The longest ack timeout that the queue has had since the consumer began, or 0 for none.
-        The client learns the timeout only when the consumer begins. If a shorter timeout applied
-        later, the client would ask for more time too rarely.
+
+        The client learns the timeout only when the consumer begins, and asks for more time at
+        intervals that suit that timeout. If a shorter timeout applied later, those requests would
+        come too late.
         """
         self.credit = 0
         self.most_credit = 0
@@ -762,8 +780,9 @@ class Consumer:
         self.settled_tag = 0
         """The tag of the latest delivery of which the consumer has settled any message."""
         self.stalled_tag = 0
-        """The newest tag that had been issued when one of the consumer's deliveries timed out. It
-        is reset to 0 when the consumer settles something.
+        """The highest delivery tag that the broker had issued when one of this consumer's
+        deliveries last timed out. The consumer is assumed to be stuck since then, so this is reset
+        to 0 when it settles something.
         """
         self.isolated = 0
         """How many isolated deliveries the consumer has unacked. A delivery is isolated if it may

@@ -1,8 +1,9 @@
 """The order of a queue's ready entries.
 
-New entries are appended to a deque, which is thus in the order of `pos`. Entries that are put back
-go into a heap beside it, also ordered by `pos`, and of their two first entries the one with the
-lower `pos` is delivered next. So a returned batch keeps its old place, and no entry has to move.
+New entries are appended to a deque, so the deque is in the order of their queue position, `pos`.
+Requeued entries go into a separate heap, which is also ordered by `pos`. The next entry to deliver
+is the first of the deque or the first of the heap, whichever has the lower `pos`. So a requeued
+batch keeps its old place, and no entry has to move.
 
 An entry that stops being ready without a delivery (because it expires or is undone) is *stale*: it
 stays where it is, and is skipped later. When half of the entries are stale, all stale ones are
@@ -58,7 +59,10 @@ P = TypeVar("P", bound=OrderedPage)
 
 
 class ReadyQueue(Generic[E, P]):
-    """A queue's ready entries, either its sealed batches or its messages of an extension's kind."""
+    """The ready entries of a queue, in order.
+
+    A queue has two of these: one for sealed batches, and one for messages of an extension's kind.
+    """
 
     def __init__(self) -> None:
         self._fresh: deque[E] = deque()
@@ -66,9 +70,13 @@ class ReadyQueue(Generic[E, P]):
         self._ties = count()
         self._stale_entries = 0
         self.pages: list[P] = []
-        """The queue's pages, in order. Use `add_page` and `remove_page` to change the list."""
+        """The runs of waiting batches that are on disk, in order. Use `add_page` and `remove_page`
+        to change the list.
+        """
         self.newest = self._fresh
-        """Where new entries are appended: behind all pages, if there are any."""
+        """The deque to which new entries are appended. In a short queue, this is the only deque. In
+        a long queue it is a second one, whose entries come after all pages on disk.
+        """
         self.most = sys.maxsize
         """The number of `newest` entries at which they begin to move to pages on disk."""
         self.pageable = False
@@ -76,10 +84,12 @@ class ReadyQueue(Generic[E, P]):
         self.read: Callable[[P], list[E]] = _no_pages
         """The function that reads a page's entries into memory and frees the stored page."""
         self._edge = 0
-        """While `divided` is true, all `newest` entries have at least this `pos`."""
+        """While the queue is divided into two deques, the lowest queue position that an entry of
+        the second deque (`newest`) can have.
+        """
         self._behind: int | None = None
-        """The `pos` at which the pages or the separate `newest` entries begin, or None if the queue
-        has neither.
+        """The queue position at which the first deque is no longer enough: there the pages on disk
+        begin, or else the second deque (`newest`). None if the queue has neither.
         """
 
     @property
@@ -91,7 +101,7 @@ class ReadyQueue(Generic[E, P]):
         return heapq.merge(self._fresh, opened, self.newest, key=_pos)
 
     def fresh_from(self, pos: int) -> Iterator[E]:
-        """Return the `fresh` entries from `pos` on."""
+        """Return the entries in memory that were never delivered, from the position `pos` on."""
         runs: list[Sequence[E]] = [
             self._fresh,
             *(page.entries for page in self.pages if page.entries),
@@ -103,11 +113,11 @@ class ReadyQueue(Generic[E, P]):
 
     @property
     def returned(self) -> Iterator[E]:
-        """Entries that were put back, in no particular order."""
+        """The entries that were requeued, in no particular order."""
         return (entry for _, _, entry in self._returned)
 
     def insert(self, entry: E) -> None:
-        """Add a new entry, at the end unless there are newer ones."""
+        """Add a new entry in the order of its queue position, which is usually at the end."""
         last = self.newest[-1].pos if self.newest else self._edge - 1
         if last < entry.pos:
             self.newest.append(entry)
@@ -115,7 +125,7 @@ class ReadyQueue(Generic[E, P]):
             self.put_back(entry)
 
     def put_back(self, entry: E) -> None:
-        """Put an entry that was taken out back in its old place."""
+        """Return an entry to its old place in the queue, after it was taken out."""
         heapq.heappush(self._returned, (entry.pos, next(self._ties), entry))
 
     def head(self) -> E | None:
@@ -230,14 +240,18 @@ class ReadyQueue(Generic[E, P]):
             self._behind = self._edge if self.divided else None
 
     def _advance(self) -> bool:
-        """Bring the next page, or else `newest`, to the front; return False if there is neither."""
+        """Move the next entries to the front of the queue; return False if there are none.
+
+        They come from the first page on disk, or else from the deque `newest`.
+        """
         if self.pages:
             page = self.pages[0]
             entries = self.read(page) if page.entries is None else page.entries
             page.entries = None
             self.remove_page(page)
-            # Entries that stayed in memory may lie between the page's entries, so merge them by way
-            # of the heap.
+            # Some entries could not go into the page and stayed in memory, so their positions may
+            # lie between those of the page's entries. Move them to the heap of requeued entries,
+            # which `head` merges in by position.
             while self._fresh and self._fresh[0].pos < page.last:
                 self.put_back(self._fresh.popleft())
             self._fresh.extendleft(reversed(entries))

@@ -22,7 +22,8 @@ from ciphermq._common import limits
 from ciphermq.protocol.topology import Binding, DeadInfo, ExchangeSpec, QueueSpec
 from ciphermq.server.broker.packing import TIME
 
-# These ranges are what pages, bitmaps and packed numbers can hold. Decoding a record checks them.
+# The broker packs these numbers into fields of limited size, in memory and on disk. So decoding a
+# record checks that each number is within its field's range.
 _Natural = Annotated[int, msgspec.Meta(ge=0)]
 _Count = Annotated[int, msgspec.Meta(ge=1, le=limits.MAX_BATCH_MESSAGES)]
 _PublishedMs = Annotated[int, msgspec.Meta(ge=0, le=TIME)]
@@ -58,10 +59,15 @@ class RecordKind(IntEnum):
 
 
 class TopologyRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The whole topology. Each journal segment begins with it, as earlier ones may be deleted."""
+    """All queues, exchanges and bindings.
+
+    Each journal segment begins with this record, because earlier segments may be deleted.
+    """
 
     fingerprint_key: bytes
-    """The engine's key for the fingerprints of sealed bytes, which deduplication compares."""
+    """The secret key with which the engine computes a fingerprint of each batch's bytes.
+    Deduplication compares these fingerprints.
+    """
     queues: list[tuple[int, QueueSpec]]
     exchanges: list[ExchangeSpec]
     bindings: list[Binding]
@@ -79,7 +85,10 @@ class UpdateRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BatchRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A batch and all the queues it goes to. The payload is the sealed batch."""
+    """The record of a published batch, which names all of the batch's queues.
+
+    The record's payload is the sealed batch.
+    """
 
     sender: str
     batch_id: _Bytes16
@@ -94,8 +103,8 @@ class BatchRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class DelayedBatchRecord(BatchRecord, frozen=True, array_like=True, gc=False):
     """A batch that is not delivered before a certain time.
 
-    The record's kind is still BATCH, so a version that doesn't know `due_ms`, such as 2.0.0a1,
-    delivers the batch at once.
+    This record has the same kind (BATCH) as a `BatchRecord`. So an older version that doesn't know
+    the field `due_ms`, such as 2.0.0a1, still reads it, and delivers the batch at once.
     """
 
     due_ms: int = 0
@@ -121,8 +130,8 @@ class AttemptRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class CrashRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How often consumers crashed while they had these messages unacked.
 
-    The record's kind is ATTEMPT, so a version that doesn't know `crashes`, such as 2.0.0a1, counts
-    a failed attempt.
+    This record has the same kind (ATTEMPT) as an `AttemptRecord`. So an older version that doesn't
+    know the field `crashes`, such as 2.0.0a1, reads it as a failed attempt.
     """
 
     queue: int
@@ -153,12 +162,12 @@ class RedriveRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class MergeRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A record that an entry takes over all messages of its batch's other entries in the queue."""
+    """A record that several entries of one batch in a queue were merged into the one at `pos`."""
 
     queue: int
     pos: int
     others: list[int]
-    """The `pos` of each entry that is taken over."""
+    """The queue positions of the entries that were merged into the entry at `pos`."""
     dead: DeadInfo | None
     """Why the merged entry's messages are dead letters, or None if they aren't."""
 

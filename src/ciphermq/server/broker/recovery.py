@@ -5,8 +5,9 @@ when it wrote each one. A record may refer to something that is gone: a queue th
 later, or a batch whose own record was in a dropped segment. Such a record has no effect. If the
 batch still matters, a later *copy* holds its whole state, which replaces everything known of it.
 
-This is why the oldest segment can be dropped. Whatever only that segment contains is either copied
-(batches by `copy`, dedup entries by `Dedup.record`) or is in the next segment's snapshot.
+This is why the oldest segment can be dropped. Its batches and deduplication entries are copied
+first, by `copy_of` and `Dedup.record`. Its queues, exchanges and bindings are in the snapshot that
+begins the next segment.
 """
 
 from __future__ import annotations
@@ -65,8 +66,8 @@ class Recovery:
         """Queues with entries that should move to pages on disk after the current record."""
         self._most_replayed = sys.maxsize
         self._most: dict[int, int] = {}
-        """By queue id, the number of entries in memory at which the replay next moves entries to
-        the disk. Queues that are not listed use `_most_replayed`.
+        """For each queue id, how many entries the queue may have in memory before the replay next
+        moves some to the disk. Queues that are not listed use `_most_replayed`.
         """
         self._consumed: set[int] = set()
         """The ids of the queues that have been consumed from. Used only during a replay."""
@@ -122,8 +123,8 @@ class Recovery:
         entries, pager = self._entries.get(queue.id, {}), self._state.pager
         if pager is not None:
             pager.file(queue, entries)
-            # Entries that could not go into a page are examined again at each call. So the more
-            # there are, the longer we wait before the next call.
+            # Entries that can't move to the disk are examined again at each call. So the more such
+            # entries there are, the longer we wait before the next call.
             more = max(pager.least_filed, len(entries) // 4)
             self._most[queue.id] = max(len(entries) + more, pager.most_replayed)
 
@@ -185,13 +186,13 @@ class Recovery:
         self._consumed.update(snapshot.consumed)
 
     def _add_queue(self, queue_id: int, spec: QueueSpec) -> None:
-        """Add a queue, replacing one of the same name if a journal repair lost its deletion."""
+        """Add a queue. If a journal repair has lost the deletion of a namesake, replace that."""
         former = self._state.queues.get(spec.name)
         if former is not self._state.queues_by_id.get(queue_id, former):
             raise ValueError("two queues have one id")
         if former is not None and former.id == queue_id:
-            # The queue exists already, because a journal repair has replaced the first snapshot
-            # with a later one.
+            # The queue exists already. This happens when a journal repair has replaced the snapshot
+            # at the journal's start with a later snapshot, which already lists the queue.
             self._topology.change_queue(former, spec, self._entries.get(queue_id, {}).values())
             return
         if former is not None:
@@ -199,7 +200,7 @@ class Recovery:
         self._topology.add_queue(queue_id, spec)
 
     def _add_exchange(self, spec: ExchangeSpec) -> None:
-        """Add an exchange, replacing one of that name if a journal repair lost its deletion."""
+        """Add an exchange. If a journal repair has lost the deletion of a namesake, replace it."""
         if (former := self._state.exchanges.get(spec.name)) is not None:
             self._topology.remove_exchange(former)
         self._topology.add_exchange(spec)
@@ -260,9 +261,10 @@ class Recovery:
         live: int,
         history: DeliveryHistory | None,
     ) -> None:
-        """Place an entry as `BrokerState.place` does, but not in the ready queue.
+        """Add an entry to a queue during a replay, without making it ready.
 
-        Acked messages would accumulate there during the replay.
+        Unlike `BrokerState.place`, this bypasses the ready queue. Otherwise the entries of messages
+        that later records acknowledge would accumulate there.
         """
         queue = self._state.queues_by_id.get(queue_id)
         if queue is None:
@@ -292,10 +294,11 @@ class Recovery:
         return entry
 
     def _find_in_page(self, pager: Pager, queue: Queue, pos: int) -> QueueEntry | None:
-        """Bring a paged entry back into memory, with its whole page if few entries are in memory.
+        """Bring an entry back into memory from a page on disk.
 
-        The records of many queues alternate in the journal. If only single entries were taken, each
-        record could read its page again.
+        If the queue has few entries in memory, the whole page is brought back. The records of many
+        queues alternate in the journal, so pages don't stay cached for long. If only single entries
+        were taken, each record could cause its page to be read again.
         """
         entries = self._entries.setdefault(queue.id, {})
         if len(entries) < pager.front:
@@ -307,8 +310,9 @@ class Recovery:
     def _find_copied(self, record: CopyRecord) -> StoredBatch | None:
         """Return the batch that a COPY record replaces, or None if the replay has not seen it.
 
-        The batch may be in a page of a queue that the copy names. It may also be in a page of the
-        queue where it became a dead letter, if a journal repair has lost the record of that move.
+        The batch may have moved to a page on disk, so the pages of the queues that the record names
+        are searched. If the batch is a dead letter, so are the pages of its original queue, because
+        a journal repair may have lost the record of the dead-lettering.
         """
         state = self._state
         if record.seq not in state.batches and state.pager is not None:

@@ -37,19 +37,20 @@ from ciphermq.server.broker.recovery import crash_record
 from ciphermq.server.broker.state import BrokerState
 
 MISSING_DELIVERIES: Final = 1024 * limits.BLAMED_DELIVERIES  # limit
-"""Maximum deliveries remembered for disconnected consumers, in case they reconnect.
+"""Maximum deliveries that the broker remembers for disconnected consumers.
 
+A disconnection counts as a consumer crash, and that count is undone if the consumer reconnects.
 Beyond this limit, the oldest disconnections are forgotten, and stay counted as crashes.
 """
 
 CRASHES_BEFORE_PAUSE: Final = 6  # limit
-"""From this many consumer crashes on, later messages can overtake the message that is suspected of
-causing them. Random crashes rarely hit one message so often.
+"""Once a message was unacked during this many consumer crashes, its redelivery is delayed, so that
+later messages can overtake it. Crashes with another cause rarely hit one message so often.
 """
 
 CANDIDATE_PAUSE: Final = 1.0  # limit
-"""Seconds for which a message with `CRASHES_BEFORE_PAUSE` crashes waits after each further
-crash.
+"""Seconds by which a message's redelivery is delayed after each consumer crash, once the message
+has reached `CRASHES_BEFORE_PAUSE` crashes.
 """
 
 
@@ -170,8 +171,8 @@ class Retries:
         for before, those in bitmap.by_level(entry.crashes, bits).items():
             crashes = before + 1
             self._record_crashes(entry, those, crashes)
-            # A pause lets later messages overtake. An exclusive consumer needs the order more than
-            # it needs those messages, so it gets no pause.
+            # Delaying the redelivery lets later messages overtake these. For an exclusive consumer,
+            # order matters more than progress, so its messages are not delayed.
             pauses = crashes >= CRASHES_BEFORE_PAUSE and not entry.queue.exclusive
             self._requeue_after(entry, those, int(CANDIDATE_PAUSE * 1000) if pauses else 0, now)
 
@@ -210,7 +211,7 @@ class Retries:
         return retried
 
     def backed_off(self, entry: QueueEntry, until_ms: int, now: int) -> None:
-        """Make the messages ready that were held back until `until_ms`."""
+        """Requeue the entry's messages whose back-off has ended at `until_ms`."""
         bits = entry.queue.parked[entry][until_ms]
         entry.queue.unpark(entry, bits)
         self._state.put_back(entry, bits, now)

@@ -46,12 +46,12 @@ class ConsumerRotation(Generic[C]):
 
     @property
     def waits(self) -> bool:
-        """Whether any consumer may be able to take something."""
+        """Whether any consumer is in the round-robin, and so may be able to take a delivery."""
         return bool(self.round or self.foreign_round)
 
     @property
     def only_foreign(self) -> bool:
-        """Whether there are consumers, but none that takes sealed batches."""
+        """Whether the queue has consumers, but all of them take only an extension's messages."""
         return 0 < self._foreign == len(self._consumers)
 
     def add(self, consumer: C) -> None:
@@ -85,9 +85,10 @@ class ConsumerRotation(Generic[C]):
     def next(self, *, foreign: bool, eligible: Callable[[C], bool] | None = None) -> C | None:
         """Return the next consumer that can take a message; None if there is none now.
 
-        `foreign` says that the message is of an extension's kind. All consumers take such messages,
-        so `round` and `foreign_round` then alternate. `eligible` says whether a consumer may have
-        the message at all.
+        `foreign` says that the message is of an extension's kind, and not a sealed batch. Every
+        consumer can take such a message, so the ordinary consumers (`round`) alternate with those
+        that take only this kind (`foreign_round`). `eligible` says whether a consumer may have the
+        message at all.
         """
         if not foreign:
             return _next(self.round, eligible)

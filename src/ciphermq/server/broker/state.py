@@ -36,8 +36,8 @@ MAX_TARGETS: Final = 1024
 
 
 _EXPIRY_QUANTUM_MS: Final = 250
-"""How late an expired message may appear among the dead letters. It is not delivered in the
-meantime.
+"""The resolution of the expiry timers, in ms. An expired message may appear among the dead letters
+this much later, but it is not delivered in the meantime.
 """
 _BACKOFF_QUANTUM_MS: Final = 50
 _MAX_CACHED_ROUTES: Final = 4096
@@ -74,7 +74,10 @@ class JournalPort(Protocol):
         """Note that no queue holds any message of the batch, so its bytes can be deleted."""
 
     def count(self, event: str, batch: StoredBatch, messages: int) -> None:
-        """Count messages for the metadata; `event` is ``acked`` or ``dead``."""
+        """Count messages of a batch for its metadata in the catalog.
+
+        `event` is ``acked`` or ``dead``.
+        """
 
     def abandoned(self, payload: UnfinishedPayload) -> None:
         """Report that a payload is deleted because its sender did not finish it."""
@@ -125,7 +128,7 @@ class BrokerState:
 
     @cached_property
     def foreign_kind(self) -> MessageKind:
-        """The kind of message that an extension adds. Its first message loads the extension."""
+        """The kind of message that an extension adds. The first use imports that extension."""
         return foreign_kind()
 
     @cached_property
@@ -138,8 +141,7 @@ class BrokerState:
         self.pager = Pager(self.batches, self.expiries, self.payloads, store, options)
 
     def observe(self, observer: ChangeObserver | None) -> None:
-        """Pass each batch to `observer` before its state changes, until this is called with
-        None."""
+        """Pass each batch to `observer` before the batch changes. Pass None to stop."""
         self.observer = observer
         if self.pager is not None:
             self.pager.observer = observer
@@ -258,8 +260,8 @@ class BrokerState:
     def end_delay(self, entry: QueueEntry, now: int) -> None:
         """Make the messages of an entry ready, because it is due."""
         bits = entry.queue.parked[entry][UNTIL_DUE]
-        # Clear `due_ms` only if a client has confirmed the broker's time of day. If the clock turns
-        # out to be wrong, `Broker.set_times` needs it to delay the entry again.
+        # Keep `due_ms` as long as no client has confirmed the broker's time of day. If the clock
+        # turns out to be wrong, `Broker.set_times` needs `due_ms` to delay the entry again.
         if entry.history is not None and self.times.confirmed:
             entry.history.was_due_ms, entry.history.due_ms = entry.history.due_ms, 0
         entry.queue.unpark(entry, bits)
@@ -302,8 +304,9 @@ class BrokerState:
             self.observer.keep(entry.batch)
         if entry.history is not None:
             entry.history.dead = dead
-            # A message that once left this entry may be returning to it, and must start with no
-            # counts. So drop the counts of the messages that have left.
+            # A message that once left this entry may now return to it, and must start without its
+            # old counts of attempts, deliveries and crashes. So drop the counts of all messages
+            # that have left.
             for levels in entry.history.levels:
                 kept = {
                     times: left for times, bits in levels.items() if (left := bits & entry.live)
@@ -342,7 +345,7 @@ class BrokerState:
 
 
 def _in_memory(entry: QueueEntry) -> bool:
-    """Whether an entry is neither removed nor in a page."""
+    """Whether an entry still has messages, and has not moved to a page on disk."""
     return entry.live != 0 and entry.batch.entries is not None
 
 

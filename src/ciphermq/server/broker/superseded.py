@@ -1,11 +1,12 @@
-"""Counts the crash of a consumer that is superseded before the broker has seen its connection end.
+"""Counts a consumer's crash if its successor connects before the old connection is seen to end.
 
 A process that dies with its machine or its container leaves a half-open connection. If its
 successor has the same consumer name, the successor takes over the unacked messages long before a
 heartbeat fails, so the connection has nothing unacked when it is lost. Without this count, a poison
 message would crash such consumers for ever.
 
-A consumer that is superseded in a deploy closes its connection, and nothing is counted.
+A consumer that is replaced during a deployment closes its connection properly, so no crash is
+counted.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ class _TakenOver(NamedTuple):
     entry: QueueEntry
     bits: Bitmap
     was_isolated: bool
-    """Whether the delivery was a single poison-message candidate."""
+    """Whether the delivery was a single message that is suspected of crashing consumers."""
 
 
 def _merged(earlier: list[_TakenOver], new: list[_TakenOver]) -> list[_TakenOver]:
-    """Merge both lists, leaving out settled messages and duplicates.
+    """Merge two lists of a connection's deliveries that were taken over by new consumers.
 
-    A connection may last for months, so the list must not keep growing, and the connection's loss
-    must count as only one crash.
+    Settled messages and duplicates are left out. A connection may last for months, so the list must
+    not keep growing, and losing the connection must count as only one crash for each message.
     """
     again: dict[int, Bitmap] = {}
     for entry, bits, _ in new:
@@ -66,8 +67,9 @@ class SupersededConsumers:
             was_isolated = held.candidates and bits.bit_count() == 1
             crashes = max(bitmap.by_level(entry.crashes, bits)) + 1
             if was_isolated and crashes >= CRASHES_BEFORE_ISOLATION + entry.queue.spec.max_tries:
-                # Dead-letter the message now. By the time this crash is confirmed, the message
-                # would already be with the next consumer.
+                # This message has reached the limit on consumer crashes, so dead-letter it now. If
+                # we waited until the old connection is seen to be lost, the message would already
+                # be with the next consumer.
                 deliveries.take_back(held, bits)
                 detail = f"{crashes} consumers were lost with it unacked, the last with it alone"
                 self._dead_letters.dead_letter(entry, bits, "consumer-lost", detail, now)
@@ -82,10 +84,10 @@ class SupersededConsumers:
         taken_over = self._taken_over.pop(id(owner), [])
         for entry, bits, was_isolated in taken_over if lost else ():
             for before, those in bitmap.by_level(entry.crashes, bits & entry.live).items():
-                # Many consumers can crash before the broker notices the first lost connection.
-                # These late reports may make a message a poison-message candidate, but they count
-                # beyond that only if the message was delivered alone. Otherwise harmless messages
-                # would come close to being dead-lettered.
+                # Many consumers can crash before the broker notices the first lost connection, so
+                # many of these crashes may be counted at once. They may make a message a suspected
+                # poison message. Beyond that, a crash counts only if the message was delivered
+                # alone. Otherwise harmless messages would come close to being dead-lettered.
                 if was_isolated or before <= CRASHES_BEFORE_ISOLATION:
                     if self._state.observer is not None:
                         self._state.observer.keep(entry.batch)

@@ -15,8 +15,8 @@ from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
 _CLEAN_FROM: Final = 64
-"""A bucket, or the list of buckets, is not worth cleaning while it has fewer items than this that
-are no longer needed.
+"""Cancelled timers stay in their bucket until a clean-up. The clean-up is not worth its time while
+a bucket has fewer cancelled timers than this. The same threshold applies to the list of buckets.
 """
 
 
@@ -30,7 +30,7 @@ class TimerWheel(Generic[T]):
         self._stale: dict[int, int] = {}
         self._ticks: list[int] = []
         self._due: list[T] = []
-        """The rest of a bucket that is due, in reverse order."""
+        """The items of the current due bucket that have not been returned yet, in reverse order."""
         self._due_tick = 0
         self.deadline: float = math.inf
         """When `due` may next return something."""
@@ -69,7 +69,7 @@ class TimerWheel(Generic[T]):
             self._find_deadline()
 
     def discard(self, unwanted: Callable[[T], bool]) -> None:
-        """Remove items whose times have changed. This looks at every item."""
+        """Remove all items for which `unwanted` is true. This examines every item."""
         self._due = [item for item in self._due if not unwanted(item)]
         for tick, bucket in list(self._buckets.items()):
             bucket[:] = (item for item in bucket if not unwanted(item))

@@ -1,6 +1,6 @@
-"""Converts the broker's `now`, a monotonic time, to the times that deadlines are stated in.
+"""Converts the broker's monotonic time (`now`) to the time of day and to the time for expiry.
 
-`ciphermq.server.engine.clock` says which time is for what.
+`ciphermq.server.engine.clock` explains what each of these times is used for.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from typing import NamedTuple
 class Times(NamedTuple):
     """The offsets in ms from the monotonic time to the time of day and to the trusted time.
 
-    Messages expire by the trusted time, see `ciphermq.server.engine.clock`.
+    Messages expire by the trusted time, which does not follow a forward jump of the system clock
+    until a client has confirmed the new time. See `ciphermq.server.engine.clock`.
     """
 
     day_offset: int = 0
@@ -40,7 +41,7 @@ class Times(NamedTuple):
         return max(now + self.trusted_offset, min(created_ms, latest_ms))
 
     def of_expiry(self, now: int) -> int:
-        """Return the time up to which messages have expired."""
+        """Return the time by which expiry is judged, or 0 while expiry is paused."""
         return 0 if self.expiry_paused else now + self.trusted_offset
 
     def of_retention(self, now: int) -> int:

@@ -82,7 +82,7 @@ class Topology:
         return spec
 
     def dead_queue(self, source: Queue) -> Queue:
-        """Return the source's ``dead.<queue>``; create it if necessary, regardless of limits."""
+        """Return the dead-letter queue of `source`, creating it regardless of limits if needed."""
         spec = dead_queue_spec(source)
         return self._state.queues.get(spec.name) or self._make_queue(spec)
 
@@ -117,7 +117,7 @@ class Topology:
         return queue
 
     def update_queue(self, name: str, changes: Mapping[str, Any]) -> Queue:
-        """Change properties of a queue, see `updated_spec`."""
+        """Change a queue's settings, or pause or resume it. Raises as `updated_spec` does."""
         queue = self._state.queue(name)
         spec = updated_spec(queue.spec, changes)
         if spec != queue.spec:
@@ -325,7 +325,8 @@ def dead_queue_spec(source: Queue) -> QueueSpec:
 def updated_spec(spec: QueueSpec, changes: Mapping[str, Any]) -> QueueSpec:
     """Return a queue's settings with other values for `paused` or some of `QUEUE_PROPERTIES`.
 
-    Raises `BadRequest` for a value out of bounds, and for a queue without properties.
+    Raises `BadRequest` for a value out of bounds, and for a queue whose settings can't be changed:
+    a queue of dead letters or of a large payload's chunks.
     """
     if spec.name.startswith(DEAD_PREFIX) or parse_queue(spec.name) is not None:
         raise BadRequest(

@@ -52,8 +52,8 @@ class AtRestKey:
     def __init__(self, key: bytes, *, derived: bool = False) -> None:
         """Wrap a raw key.
 
-        `derived` says that the key comes from 1.x's ``aes_key``, which operators may change at any
-        time.
+        `derived` says that the key was derived from the setting ``aes_key`` of CipherMQ 1.x, which
+        operators may change at any time.
         """
         self.derived = derived
         if len(key) != _KEY_SIZE:
@@ -64,8 +64,8 @@ class AtRestKey:
     def derive(cls, aes_key: bytes) -> AtRestKey:
         """Derive the key from ``encryption.aes_key``, for a configuration without a key file.
 
-        1.x encrypts its own data with `aes_key`. A separate key keeps either kind of data from
-        being decrypted as the other.
+        CipherMQ 1.x encrypts its own data with `aes_key`. Deriving a separate key ensures that
+        1.x's data can't be decrypted as a key record, or the reverse.
         """
         hkdf = HKDF(algorithm=hashes.SHA256(), length=_KEY_SIZE, salt=None, info=_DERIVATION_LABEL)
         return cls(hkdf.derive(aes_key), derived=True)
@@ -169,7 +169,7 @@ class AtRestKey:
         return nonce + self._cipher.encrypt(nonce, b"", _CHECK_LABEL)
 
     def matches(self, check: bytes) -> bool:
-        """Whether `check` was made with this key."""
+        """Whether `check` is a result of `check_value` for this key."""
         try:
             self._cipher.decrypt(check[:_NONCE_SIZE], check[_NONCE_SIZE:], _CHECK_LABEL)
         except (InvalidTag, ValueError):

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 from ciphermq._common import limits
 
 _MAX_RECORDS: Final = 10_000
-"""Maximum cached records. All of them are compared with the database in one statement, which then
-takes a few milliseconds.
+"""Maximum cached key records. The cache is regularly compared with the database in one statement,
+which takes a few milliseconds at this size.
 """
 _MAX_BYTES: Final = 32 * limits.MIB
 """Maximum size of the cache. A client's record has about 3 KiB, a group's up to
@@ -44,7 +44,7 @@ class CachedKeys:
         return self._records.get(name)
 
     def recent(self, name: str) -> bytes | None:
-        """Return the record if it is recent enough to be served instead of the database's."""
+        """Return the cached record if the database has confirmed it recently, or else None."""
         found = self._records.get(name)
         if found is None or self._clock() - found.checked >= self._max_age:
             return None

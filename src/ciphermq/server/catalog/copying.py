@@ -23,7 +23,8 @@ def copy_catalog(source: Path, target: Path) -> None:
             contextlib.closing(_create(target)) as copy,
         ):
             original.backup(copy)
-            # Turn off the write-ahead log, so that the copy is a single file that can be copied on.
+            # Turn off the write-ahead log, so that the copy is a single file that can be moved or
+            # copied by itself.
             copy.execute("PRAGMA journal_mode = DELETE")
     except (sqlite3.Error, OSError) as error:
         raise CatalogError(f"{source}: the catalog can't be copied to {target}: {error}") from error

@@ -1,9 +1,10 @@
-"""A catalog's identity, which is read without creating or changing the catalog.
+"""Reads a catalog's unique name, without creating or changing the catalog.
 
-Since its first start, each catalog has contained a random value: the check value of its at-rest
-key. The catalog's name is derived from that value, so dumps and backups of any age have the same
-name. If the at-rest key is derived from ``encryption.aes_key`` and that setting changes, the check
-value changes too, and the original is retained as ``first_check``.
+Since its first start, each catalog has contained a random value, the *check value*, with which it
+recognises the key that encrypts it (the at-rest key). The catalog's name is derived from that
+value, so dumps and backups of any age have the same name. If the at-rest key is derived from
+``encryption.aes_key`` and that setting changes, the check value changes too. The original is then
+kept as ``first_check``, so that the name stays the same.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _DAMAGED: Final = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 
 
 class CatalogIdentity(NamedTuple):
-    """A catalog's name, and the check value of its at-rest key."""
+    """A catalog's unique name, and the value with which it recognises its encryption key."""
 
     name: str
     """The prefix `SQLITE` or `POSTGRES`, followed by 32 hexadecimal digits."""

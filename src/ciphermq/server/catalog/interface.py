@@ -31,9 +31,10 @@ class KeyEntry(msgspec.Struct, frozen=True):
 
 
 class CatalogExtension(Protocol):
-    """The part of a catalog that an extension provides: a row for each message of 1.x.
+    """The part of a catalog that stores a row for each message of a CipherMQ 1.x client.
 
-    The tables belong to the catalog's schema, so they exist with or without the extension.
+    An extension provides this part. Its tables belong to the catalog's schema, so they exist with
+    or without the extension.
     """
 
     def note_event(self, event: str, internal_id: bytes, at_ms: int) -> None:
@@ -56,7 +57,7 @@ class Catalog(Protocol):
 
     @property
     def extension(self) -> CatalogExtension | None:
-        """The extension's part of this catalog; None if it is not installed."""
+        """The part of this catalog for CipherMQ 1.x, or None if that extension is not installed."""
 
     async def start(self) -> None:
         """Open and, if necessary, migrate the catalog; raise `CatalogError` if that fails."""
@@ -83,8 +84,9 @@ class Catalog(Protocol):
     async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:
         """Return the client's newest key record, or None if there is none.
 
-        Raises `CatalogError` if it can't be read or decrypted. With `cached`, a catalog whose
-        database is unavailable may instead return the record that it has last seen, but never None.
+        Raises `CatalogError` if the record can't be read or decrypted. With `cached`, a catalog
+        whose database is unavailable may instead return the record that it has last seen. It never
+        returns None in that case.
         """
 
     async def keys(self) -> list[KeyEntry]:

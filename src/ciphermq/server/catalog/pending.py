@@ -48,7 +48,8 @@ class PendingRows(NamedTuple):
 
     batches: list[BatchRow]
     messages: list[Any]
-    """The rows of the extension for 1.x messages, whose format only the extension knows."""
+    """The rows for messages of CipherMQ 1.x clients. Only the extension for 1.x knows their format.
+    """
 
     @property
     def rows(self) -> int:
@@ -75,9 +76,9 @@ class PendingMetadata:
         return len(self._batches) + len(self._messages) + self._in_flight
 
     def publish(self, publication: Publication) -> None:
-        """Record who published a batch; the first client to use a batch id counts.
+        """Record who published a batch. If several clients use one batch id, the first is recorded.
 
-        Another client with the same id, which must be malicious, is counted as a conflict.
+        Only a malicious client would reuse another client's id, so that is counted as a conflict.
         """
         with self.lock:
             row = self._batch(publication.batch_id, publication.published_ms)
@@ -122,12 +123,10 @@ class PendingMetadata:
         return row
 
     def restore_message_row(self, internal_id: bytes, taken: R) -> R:
-        """Put a row from `take` back into the buffer, and return the buffered row for its id.
+        """Return a 1.x message's row from `take` to the buffer; return the row now buffered.
 
-        If a newer row for that id exists, it is returned, and the caller must merge `taken` into
-        it.
-
-        The caller holds `lock`.
+        If the buffer has a newer row for the same message, that row is returned, and the caller
+        must merge `taken` into it. The caller must hold `lock`.
         """
         self._in_flight -= 1
         row: R = self._messages.setdefault(internal_id, taken)
@@ -146,7 +145,7 @@ class PendingMetadata:
         return group
 
     def done(self, rows: int) -> None:
-        """Note that rows from `take` are written or discarded. `rows` is their number."""
+        """Note that some rows from `take` were written or discarded. `rows` is how many."""
         with self.lock:
             self._in_flight -= rows
 

@@ -52,8 +52,8 @@ class PostgresExtension(CatalogExtension, MessageWriter, Protocol):
 POSTGRES_EXTENSIONS: Final = Seam[
     Callable[["PostgresCatalog", bytes | None, Path | None], PostgresExtension]
 ]("postgres_catalog")
-"""The registered extensions. A factory gets the catalog and the catalog's arguments `aes_key` and
-`spool`.
+"""The factories that extensions have registered for their part of a PostgreSQL catalog. A factory
+is called with the catalog, and with the catalog's arguments `aes_key` and `spool`.
 """
 
 
@@ -61,8 +61,8 @@ class PostgresCatalog(MetadataNotes):
     """Implements `ciphermq.server.catalog.interface.Catalog` with a PostgreSQL database.
 
     `metadata_days` is how long rows of batches are retained; with 0, no metadata is stored at all.
-    `clock` returns seconds since the epoch. The extension encrypts the keys of 1.x clients with
-    `aes_key`, and stores its buffered rows in files whose names begin with `spool`.
+    `clock` returns seconds since the epoch. The extension for CipherMQ 1.x encrypts the keys of its
+    clients with `aes_key`, and stores its buffered rows in files whose names begin with `spool`.
     """
 
     def __init__(
@@ -162,12 +162,13 @@ class PostgresCatalog(MetadataNotes):
         if not found:
             await self._check_v1_tables(connection)
         for version in range(found, schema.VERSION):
-            # Use a long timeout, because the migration may have to index years of 1.x's rows.
+            # Use a long timeout, because the migration may have to index years of rows that
+            # CipherMQ 1.x has written.
             await connection.execute(schema.step(version), timeout=_MIGRATION_TIMEOUT)
             await connection.execute(schema.REACHED_VERSION, version + 1)
 
     async def _check_v1_tables(self, connection: Connection) -> None:
-        """Check that any existing tables with 1.x's table names also have 1.x's columns."""
+        """Check that any tables with the names that CipherMQ 1.x uses also have its columns."""
         for table, columns in schema.V1_TABLES.items():
             found = dict(await connection.fetch(schema.COLUMNS, table))
             wrong = [column for column in columns if found.get(column) != "text"]

@@ -75,9 +75,9 @@ class PostgresKeys:
         version, sealed = row
         known = self._cache.get(client)
         if known is not None and known.version > version:
-            # The cache is newer than the row, so a failover may have lost the record: store it
-            # again. If the row was merely read before this server's own write, the statement
-            # changes nothing.
+            # The cached record is newer than the database's row, so a database failover may have
+            # lost it. Store it again. The row may also be older only because it was read just
+            # before this server's own write, and then the statement changes nothing.
             if await self._write(schema.PUT_KEY, client, known.version, known.record):
                 self.counters.add("keys_restored")
                 _log.warning(
@@ -86,7 +86,8 @@ class PostgresKeys:
                     version=known.version,
                 )
             return known.record
-        # Discard first, so that the old record is gone even if the row can't be decrypted.
+        # Drop the cached record first, so that an outdated record is never served, even if the new
+        # row can't be decrypted.
         self._cache.discard(client)
         record = self._key.open(client, version, sealed)
         self._cache.put(client, version, record)
@@ -114,7 +115,9 @@ class PostgresKeys:
         """Store a record with a higher version than the stored one."""
         while not await self._write(schema.PUT_KEY, client, version, record):
             if (row := await self._row(client)) is None or row[0] < version:
-                continue  # a failover has just lost the conflicting row
+                # A newer row blocked the write, but a database failover has lost that row since.
+                # Try again.
+                continue
             stored, sealed = row
             if stored == version:
                 found = self._key.find(client, version, sealed)

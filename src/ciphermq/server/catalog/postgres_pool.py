@@ -51,9 +51,9 @@ _BROKEN: Final = (
 )
 """Errors that mean one connection is broken. A new connection may still work."""
 
-# Every statement here selects at most a few thousand rows by key. The planner has poor estimates
-# for arrays, and would sometimes scan a whole table to find them. So we turn off the plans that
-# scan.
+# Settings for our database sessions. Every statement of the catalog selects at most a few thousand
+# rows by key, and passes the keys as arrays. The planner has poor estimates for arrays, and would
+# sometimes scan a whole table to find those rows. So we turn off the plans that scan.
 _SESSION: Final = {
     "enable_seqscan": "off",
     "enable_hashjoin": "off",
@@ -67,8 +67,8 @@ _SESSION: Final = {
 _SET_LOCAL: Final = "".join(f"SET LOCAL {name} = {value};" for name, value in _SESSION.items())
 _NAME: Final = {"application_name": "ciphermq"}
 _FETCH_INTERVAL: Final = 10.0
-"""Minimum seconds between two runs of the password command while the database refuses the
-log-in.
+"""When the database refuses the log-in, the password may have changed, so the configured password
+command is run again. This is the minimum number of seconds between two such runs.
 """
 
 _log = get_logger("catalog")
@@ -156,10 +156,11 @@ class PostgresPool:
                 yield connection
         except BaseException as error:
             if isinstance(error, asyncpg.ReadOnlySQLTransactionError):
-                self._drop_connections()  # the other connections lead to the same host
+                # The host is read-only now, also for the other connections.
+                self._drop_connections()
             elif not isinstance(error, asyncpg.PostgresError):
-                # The connection's state is unknown, so it must not be used again.
-                # The connection may be closed already.
+                # After this error the connection's state is unknown, so it must not be used again.
+                # Terminating it fails if it is closed already, which is harmless.
                 with contextlib.suppress(asyncpg.InterfaceError):
                     connection.terminate()
             raise
@@ -187,7 +188,7 @@ class PostgresPool:
             raise TimeoutError
 
     async def _connect_for_pool(self, *_: object, **_options: object) -> Connection:
-        self._fail_if_hanging()  # check again: the caller may have waited long
+        self._fail_if_hanging()  # check again, because the caller may have waited long for the pool
         host = self._primary.host
         connection = await self._connect(host)
         if host != self._primary.host:
@@ -281,8 +282,9 @@ class PostgresPool:
 async def _behind_a_pooler(options: dict[str, Any]) -> bool:
     """Return whether a pooler such as PgBouncer is between this server and the database.
 
-    A pooler reports a made-up process id at log-in, so that id differs from the id of the session
-    that answers a query. The query runs in a transaction, in a form that every pooler accepts.
+    A pooler reports a made-up process id at log-in, so that id differs from the id of the database
+    session that answers a query. The query runs in a transaction and without a cached prepared
+    statement, so that every pooler accepts it.
     """
     connection = await asyncpg.connect(**options, server_settings=_NAME, statement_cache_size=0)
     try:

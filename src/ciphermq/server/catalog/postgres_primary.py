@@ -25,7 +25,8 @@ FAILURES: Final = (
     OSError,
     asyncpg.PostgresError,
     asyncpg.InterfaceError,
-    # Raised if the server has ended, and the connection has not noticed yet.
+    # asyncpg raises this if the database server has stopped, and the connection has not noticed
+    # yet.
     asyncpg.InternalClientError,
 )
 """What asyncpg raises if the database fails."""
@@ -33,14 +34,15 @@ FAILURES: Final = (
 _CHECK_INTERVAL: Final = 1.0
 """Seconds between health checks. A failover takes several seconds."""
 _HEAD_START: Final = 1.0
-"""Seconds after which the next host is tried in parallel, so that a hanging host doesn't block the
-search.
+"""When searching for the writable database host, the seconds after which the next host is tried in
+parallel. So a hanging host doesn't block the search.
 """
 
 
 async def require_writable(connection: Connection) -> None:
     """Raise `asyncpg.ReadOnlySQLTransactionError` for a standby, or a primary set to read-only."""
-    # Without arguments `execute` prepares no statement, which a pooler might not keep.
+    # Use `execute` without arguments, because then asyncpg prepares no statement. A pooler such as
+    # PgBouncer might lose a prepared statement.
     found = await connection.execute("SELECT WHERE current_setting('transaction_read_only') = 'on'")
     if found != "SELECT 0":
         raise asyncpg.ReadOnlySQLTransactionError("the session is read-only")
@@ -114,7 +116,8 @@ class PrimaryMonitor:
             self._report({self.host: error})
             self._on_lost()
         except FAILURES:
-            # Leave the pool's connections alone: they may be newer, and still work.
+            # Only the connection for health checks is known to be broken. Leave the pool's
+            # connections alone: they may be newer, and still work.
             self._disconnect()
 
     def _report(self, failures: dict[Address, Exception], *, moved: bool = False) -> None:

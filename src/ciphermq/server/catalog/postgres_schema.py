@@ -5,11 +5,12 @@ back to 1.x, and other programs that read these tables go on working. The other 
 ``ciphermq_…``, belong to this catalog and have versions. Each step migrates from the version before
 it, and an older program refuses a newer catalog.
 
-Events identify a 1.x message by `ciphermq.protocol.v1_format.internal_id`, but 1.x's table has no
-column for that id. So an expression index finds the row. The expression computes the hash from
-which the id is made, and uses those bytes of the hash that a UUIDv8's version and variant don't
-overwrite: the last seven (in the index) and the first six. This requires a database that stores
-text as UTF-8 (or as SQL_ASCII).
+The engine's events identify a message of CipherMQ 1.x by an internal id, a UUID that is made from a
+hash of the message's own id (`ciphermq.protocol.v1_format.internal_id`). But 1.x's table has no
+column for the internal id. So an expression index finds the row: the expression computes the same
+hash. The UUID's version and variant overwrite some bytes of the hash, so only the others are
+compared: the last seven (in the index) and the first six. This requires a database that stores text
+as UTF-8 (or as SQL_ASCII).
 
 All statements take one array for each column, so that a thousand rows need one statement.
 """
@@ -36,8 +37,9 @@ V1_TABLES: Final = {
 }
 """The tables of 1.x and their columns, all of type text."""
 
-# decode() returns the text's bytes unchanged if its backslashes are doubled. convert_to() can't be
-# used in an index, since it is not immutable.
+# The hash needs the text's bytes. convert_to() would return them, but can't be used in an index,
+# because it is not immutable. decode() returns the same bytes if the text's backslashes are doubled
+# first.
 _HASH: Final = (
     f"sha256('\\x{ID_LABEL.hex()}'::bytea || decode(replace({{column}}, '\\', '\\\\'), 'escape'))"
 )

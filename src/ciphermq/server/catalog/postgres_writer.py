@@ -54,7 +54,7 @@ class MessageWriter(Protocol):
     """Writes the rows of 1.x messages, in the same transactions as the rows of batches."""
 
     def begin_flush(self, deferred: list[Any]) -> None:
-        """Put the rows that the previous flush deferred back into the buffer."""
+        """Put the rows back into the buffer that the previous flush could not write yet."""
 
     async def write(self, connection: Connection, rows: list[Any], *, committed: bool) -> list[Any]:
         """Write `rows` in the open transaction; return the rows deferred to the next flush.
@@ -64,7 +64,7 @@ class MessageWriter(Protocol):
         """
 
     def end_flush(self, deferred: list[Any]) -> None:
-        """Note that all rows from before `begin_flush` are written, except for `deferred`."""
+        """Note that all rows from before `begin_flush` are written, except the `deferred` rows."""
 
 
 class MetadataWriter:
@@ -97,8 +97,9 @@ class MetadataWriter:
         self._name = secrets.token_bytes(_WRITER_SIZE)
         self._number = 0
         self._attempted = False
-        """Whether a write of the first group in `_unwritten` was attempted. The group then keeps
-        its number, because it may have been committed already.
+        """Whether a write of the first group of rows in `_unwritten` was attempted. Each group is
+        committed with a number, by which the database recognises a repeat. So after an attempt the
+        group must keep its number, because it may have been committed already.
         """
         self._unwritten: deque[PendingRows] = deque()
         self._deferred: list[Any] = []
@@ -172,9 +173,10 @@ class MetadataWriter:
     async def _write_buffered(self) -> None:
         """Write groups of rows until one of them has emptied the buffer.
 
-        Later rows wait for the next flush. Under steady traffic some arrive during every commit,
-        and an endless flush would hold up traces, pruning and the deletion of the files in which
-        the extension keeps its buffered rows.
+        Rows that arrive after that wait for the next flush. Under steady traffic some rows arrive
+        during every commit, so the flush would otherwise never end. That would hold up traces,
+        pruning, and the deletion of the files in which the extension for 1.x keeps its buffered
+        rows.
         """
         emptied = False
         while self._unwritten or not emptied:
@@ -202,7 +204,8 @@ class MetadataWriter:
         written = group.rows - len(deferred)
         self._pending.done(written)
         self.counters.add("metadata_rows_written", written)
-        # Report the recovery now, because writing an outage's backlog may take long.
+        # If there was an outage, report its end now and not after the whole flush, because writing
+        # the backlog may take long.
         self._note_recovery()
 
     def _finish_group(self) -> None:
@@ -221,7 +224,7 @@ class MetadataWriter:
             _log.error("a row of metadata can't be written", why=str(error), so_far=failed)
 
     async def _transact(self, group: PendingRows) -> list[Any]:
-        """Commit a group; return the extension's rows that are deferred."""
+        """Commit a group of rows; return the rows of 1.x messages that must wait until later."""
         batches = list(map(msgspec.structs.astuple, group.batches))
         async with self._pool.connection() as connection, connection.transaction():
             values = (self._name, self._number, self._now_ms())
@@ -268,7 +271,8 @@ class MetadataWriter:
 
 def _halves(group: PendingRows) -> list[PendingRows]:
     batches, messages = len(group.batches) // 2, len(group.messages) // 2
-    # A group with one row of each kind must be split by kind, or the bisection would never end.
+    # Halving both lists makes no progress if the group has one row of each kind. Split such a group
+    # by kind, or the search for the bad row would never end.
     batches = batches or (len(group.batches) if group.messages else 0)
     return [
         PendingRows(group.batches[:batches], group.messages[:messages]),

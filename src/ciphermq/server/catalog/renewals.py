@@ -1,4 +1,4 @@
-"""The catalog's table of certificate renewal requests and the CA's answers, by holder.
+"""Stores requests to renew certificates and the CA's answers, in one row for each holder.
 
 All of this data is public, and can be requested again. The table is created at its first use and is
 not part of the versioned schema, so that older servers can still open the catalog.
@@ -31,7 +31,7 @@ _UNDEFINED_TABLE: Final = "42P01"
 
 
 class RenewalRow(NamedTuple):
-    """The row of one certificate holder. An empty field means that there is no such item."""
+    """The renewal state of one client or server. An empty field means that it has no such item."""
 
     holder: str
     request: bytes = b""
@@ -68,7 +68,7 @@ class RenewalTable(ABC):
         await self._run(_UPSERT + changes, *RenewalRow(holder, answer=answer))
 
     async def put_refusal(self, holder: str, refusal: str) -> None:
-        """Store a refusal. The request stays, since the operator may remove the cause."""
+        """Store the CA's refusal. The request stays, because an operator may remove the cause."""
         row = RenewalRow(holder, refusal=refusal)
         await self._run(_UPSERT + "refusal = excluded.refusal", *row)
 

@@ -44,14 +44,17 @@ long.
 """
 
 _FULL: Final = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE})
-"""SQLite's codes for a full disk. It reports the second one while it opens a file."""
+"""SQLite's error codes for a full disk. ``SQLITE_IOERR_SHMSIZE`` is the one that it reports while
+opening a file.
+"""
 
 _GROUP_ROWS: Final = 1_000
 """Rows that a move to PostgreSQL copies at a time."""
 
 _FREE_SPACE_ATTEMPTS: Final = 4
-"""How often the write of a key record asks for space on a full disk. Once is not enough, because
-other writers may take the space first.
+"""If the disk is too full for a key record, the catalog asks the journal to release some reserved
+space, and tries again up to this many times. Once is not enough, because other writers may take the
+released space first.
 """
 
 _log = get_logger("catalog")
@@ -170,8 +173,8 @@ class SqliteCatalog(MetadataNotes):
     async def store(self, write: Callable[[sqlite3.Connection], object]) -> None:
         """Run `write` in a synced transaction, borrowing disk space if the disk is full.
 
-        A key record must be stored even on a full disk, because its client may be the receiver that
-        would free the disk.
+        A key record must be stored even on a full disk. Its client may be the receiver whose acks
+        would free the space.
         """
 
         def store(connection: sqlite3.Connection) -> None:
@@ -192,8 +195,8 @@ class SqliteCatalog(MetadataNotes):
     ) -> None:
         found = _stored(connection, client)
         if found is not None and found[0] >= version:
-            # `stored` is None if the row can't be decrypted, because it was changed or has another
-            # `aes_key`. Such a row may be overwritten.
+            # `stored` is None if the row can't be decrypted, because it was tampered with or was
+            # encrypted under an earlier `aes_key`. Such a row may be overwritten.
             stored = self.key.find(client, version, found[1]) if found[0] == version else b""
             if stored == record:
                 return
@@ -310,8 +313,9 @@ class SqliteCatalog(MetadataNotes):
         return connection
 
     def _check_key(self, connection: sqlite3.Connection) -> None:
-        # The data directory's marker files identify the catalog by this row. So the row must be on
-        # the disk before a marker is written.
+        # The catalog's unique name is derived from this row, and the server will record that name
+        # in its data directory (in the marker file). So the row must be synced to the disk before
+        # that happens.
         with _synced(connection), _transaction(connection):
             query = "SELECT value FROM settings WHERE name = 'at_rest_check'"
             row = connection.execute(query).fetchone()
@@ -334,7 +338,8 @@ class SqliteCatalog(MetadataNotes):
     def _serve(self, connection: sqlite3.Connection) -> None:
         next_flush = next_prune = clock.source.monotonic()
         while True:
-            # Read this before running the jobs, so that jobs from before `stop` are still run.
+            # Read the flag before running the jobs, so that all jobs that were submitted before
+            # `stop` are still run.
             stopping = self._stopping
             self._run_jobs(connection)
             now = clock.source.monotonic()

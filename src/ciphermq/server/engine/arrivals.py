@@ -15,14 +15,17 @@ from typing import Final
 from ciphermq.errors import Unavailable
 
 _WAIT_TIMEOUT: Final = 1.0
-"""Seconds that a publish waits for older messages before it is refused."""
+"""Seconds for which a publish may wait for its queue's older messages to arrive from another
+engine. After that, the publish is refused.
+"""
 _REFUSAL_WINDOW: Final = 0.05
-"""Seconds that a refusal may take to reach its client. The client's publishes in that time are
-refused too, or they could overtake the refused batch."""
+"""Seconds that a refusal may take to reach its client. The client's further publishes in that time
+are refused too, because they could otherwise overtake the refused batch.
+"""
 
 
 class _HeldPublish:
-    """A publish that waits."""
+    """A publish that waits until its queues' older messages have arrived from another engine."""
 
     __slots__ = ("client", "future", "goes", "queues")
 
@@ -38,16 +41,18 @@ class Arrivals:
 
     def __init__(self) -> None:
         self.expected = False
-        """Whether a move to this engine has begun; until then no publish calls `wait`."""
+        """Whether queues have begun to move here from another engine. Until then, no publish has to
+        call `wait`.
+        """
         self.moving = False
-        """Whether a move is unfinished. Delayed and expired messages may still arrive in a queue
-        after `done` was called for it.
+        """Whether a move from another engine is still unfinished. This can be so even after `done`
+        was called for every queue, because delayed and expired messages may arrive later.
         """
         self._left: dict[str, int] = {}
         self._held: dict[_HeldPublish, None] = {}
         self._refused: dict[str, asyncio.TimerHandle] = {}
         self._going = 0
-        """How many publishes were released from waiting, but have not run yet."""
+        """How many publishes may proceed, but have not been resumed by the event loop yet."""
 
     def __bool__(self) -> bool:
         """Whether publishes have to call `wait`, even if only to keep their order."""
@@ -56,7 +61,7 @@ class Arrivals:
     # --- for what moves the messages ----------------------------------------------------------
 
     def expect(self, queue: str, messages: int) -> None:
-        """Note how many messages are to come into a queue."""
+        """Note how many messages will arrive in a queue from the other engine."""
         self.expected = True
         self._left[queue] = messages
 
@@ -115,7 +120,7 @@ class Arrivals:
             self._going -= held.goes
 
     async def _go_last(self) -> None:
-        """Yield to the released publishes, which are older and about to wake up."""
+        """Let the publishes run first that have just finished waiting, because they are older."""
         self._going += 1
         try:
             await asyncio.sleep(0)
@@ -129,7 +134,7 @@ class Arrivals:
         )
 
     def _refuse(self, late: _HeldPublish) -> None:
-        """Refuse a publish that has waited too long, and all other waiting ones of its client."""
+        """Refuse a publish that has waited too long, and its client's other waiting publishes."""
         client = late.client
         for held in [each for each in self._held if each.client == client]:
             del self._held[held]

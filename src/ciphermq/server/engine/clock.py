@@ -31,13 +31,13 @@ _MIN_JUMP_MS: Final = 500
 NTP makes such corrections gradually, and to both clocks alike.
 """
 _LOCAL_JUMP_MS: Final = 7 * limits.DAY * 1000
-"""The largest jump that a client on the broker's own machine can confirm. Such a client reads the
-same clock, so it proves nothing. But many brokers have no other clients, and most small jumps are
-corrections.
+"""The largest forward jump of the clock that a client on the broker's own machine can confirm. Such
+a client reads the same clock, so its agreement proves nothing. Up to this size it is accepted
+anyway, because many brokers have no other clients, and most small jumps are corrections.
 """
 _INTERVAL: Final = 1.0
-"""Seconds between two comparisons of the clocks. We must poll, because no event tells a process of
-a jump.
+"""Seconds between two comparisons of the system's clock with the monotonic clock. We must poll,
+because no event tells a process that the system's clock has jumped.
 """
 
 _log = get_logger("engine")
@@ -49,7 +49,7 @@ def _awake_ms() -> int:
 
 
 class BrokerClock:
-    """A monotonic (steady) clock, and the time of day's offset from it. All in ms since 1970."""
+    """A monotonic clock, and the time of day's offset from it. Times are in ms since 1970."""
 
     def __init__(
         self,
@@ -59,7 +59,8 @@ class BrokerClock:
     ) -> None:
         """Create the clock.
 
-        `steady` starts at the same time as `system`, but doesn't follow when `system` is set.
+        `steady` is the monotonic clock. It starts at the same time as `system`, but doesn't follow
+        when `system` is set. `awake` is a clock that stops while the machine is suspended.
         """
         self.steady = steady or SteadyClock()
         self._system = system
@@ -73,8 +74,8 @@ class BrokerClock:
         self.unconfirmed_ms = 0
         """How far the clock has jumped forwards since a client's clock last agreed with it."""
         self.expiry_paused = False
-        """Whether expiry is paused, because no client has connected since the broker's start, or
-        only clients whose clocks disagree.
+        """Whether expiry is paused because the broker's clock may be wrong: since the broker's
+        start no client has connected, or only clients whose clocks disagree with it.
         """
         self.jumps = 0
 
@@ -111,7 +112,7 @@ class BrokerClock:
     # --- changes ------------------------------------------------------------------------------
 
     def on_change(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever a change of the clocks means recomputing deadlines."""
+        """Call `listener` whenever the clocks change so that deadlines must be recomputed."""
         self._listeners.append(listener)
 
     def _changed(self) -> None:
@@ -160,9 +161,8 @@ class BrokerClock:
         """Compare the broker's clock with the time in a client's HELLO, which is 0 if absent.
 
         `elsewhere` says whether the client is on another machine. A client on this machine reads
-        the same clock, so it can't confirm a jump larger than `_LOCAL_JUMP_MS`. Any client whose
-        clock doesn't disagree ends the pause of expiry after a start, even a client that states no
-        time.
+        the same clock, so it can't confirm a jump larger than `_LOCAL_JUMP_MS`. After a start,
+        expiry is paused until a client connects whose clock agrees, or that states no time.
         """
         self.check()
         before = self.times()
@@ -172,9 +172,9 @@ class BrokerClock:
         elif abs(ahead_ms) <= limits.CLOCK_SKEW * 1000:
             self.expiry_paused = False
             unconfirmed_ms = self.unconfirmed_ms
-            # If the jump was smaller than the allowed skew, the client's time is within the skew of
-            # both the old and the new time. It confirms the jump only if it is closer to the new
-            # one.
+            # A client's clock may differ from ours by a certain skew. If our clock has jumped by
+            # less than that, the client's time may fit both the old and the new time. So the client
+            # confirms the jump only if its time is at least as close to the new time.
             near = all(
                 abs(ahead_ms) <= abs(ahead_ms + jump_ms)
                 for jump_ms in (unconfirmed_ms, self.offset_ms - self._agreed_ms)

@@ -83,7 +83,7 @@ class DeliveryQueue:
 
     @property
     def reading(self) -> bool:
-        """Whether any deliveries have used credit, but still wait for their bytes from disk."""
+        """Whether any deliveries still wait for bytes from disk. They have already used credit."""
         return bool(self._waiting)
 
     def push(self, held: Unacked) -> None:

@@ -29,7 +29,7 @@ _DELIVERIES_PER_RUN: Final = 256
 """Maximum deliveries before `Dispatch` lets the event loop run other tasks."""
 
 Event = Callable[[str, bytes, int, int], None]
-"""The type of the callback of `Engine.on_event`."""
+"""The type of the callback of `Engine.on_event`: ``(event, batch id, messages, time in ms)``."""
 
 _log = get_logger("engine")
 
@@ -93,7 +93,8 @@ class Dispatch:
     def _follow_clock(self) -> None:
         """Tell the broker of a clock jump, and reset the timer.
 
-        The timer may be late, because it stands still while the machine is suspended.
+        The timer would otherwise be late after a suspend, because it stands still while the machine
+        is suspended.
         """
         self._set_times()
         if self._timer is not None:
@@ -197,12 +198,13 @@ class Dispatch:
         return consumer.number
 
     def take_credit(self, number: int, messages: int) -> bool:
-        """Use a consumer's credit for transient (unstored) messages; return False if it can't."""
+        """Charge a consumer's credit for messages that bypass the disk; return whether it could."""
         consumer = self._broker.state.deliveries.consumers.get(number)
         if consumer is None or consumer.credit <= 0 or consumer.queue.spec.paused:
             return False
-        # Transient messages overtake deliveries that are still being read from disk. The client
-        # must have credit left when those deliveries arrive, so don't overdraw it.
+        # Transient messages are never stored, so they overtake deliveries that are still being read
+        # from disk. The client must have credit left when those deliveries arrive. So while any are
+        # being read, don't let the credit become negative.
         outgoing = consumer.sink
         if consumer.credit < messages and isinstance(outgoing, DeliveryQueue) and outgoing.reading:
             return False

@@ -1,10 +1,10 @@
 """Fingerprints of sealed bytes, which distinguish a duplicate from another batch with the same id.
 
-Fingerprints only distinguish an honest duplicate from another batch with the same id, for ten
-minutes, and never leave the broker. So a cryptographic hash is not needed. This is GMAC (NIST SP
-800-38D) with a random key of this broker and one nonce, which is a universal hash as long as its
-values stay secret. It is fourteen times as fast as SHA-256: 9 µs instead of 122 for a batch of
-256 KiB, which is a tenth of all the broker's work for that batch.
+A fingerprint is only compared with that of a resent batch, is kept for ten minutes by default, and
+is never shown to a client. So a cryptographic hash is not needed. This is GMAC (NIST SP 800-38D)
+with a random key of this broker and a fixed nonce, which is a universal hash as long as its values
+stay secret. It is fourteen times as fast as SHA-256: 9 µs instead of 122 for a batch of 256 KiB,
+which is a tenth of all the broker's work for that batch.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _NONCE: Final = bytes(12)
 
 
 def new_key() -> bytes:
-    """Return a new AES key for fingerprints, which must be retained as long as the fingerprints."""
+    """Return a new AES key for fingerprints. It must be kept as long as they are."""
     return secrets.token_bytes(_KEY_SIZE)
 
 

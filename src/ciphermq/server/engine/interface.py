@@ -40,7 +40,9 @@ class Guarantees(msgspec.Struct, frozen=True):
     delay: bool = False
     """Whether messages can be published with a delay."""
     keeps_place: bool = True
-    """Whether a partly settled batch returns to its old place, and not to the queue's end."""
+    """Whether a batch that is requeued after some of its messages were settled returns to its old
+    place in the queue, and not to the end.
+    """
     counts: bool = True
     """Whether a queue's counts are exact. If not, a waiting batch counts as one message, and the
     counts lag a moment.
@@ -135,8 +137,9 @@ class QueueState(msgspec.Struct, frozen=True):
     retried: int = 0
     """How many of the messages that count as ready wait for another delivery attempt."""
     siblings: int = 0
-    """How many more entries than batches the queue has. A batch has several entries in one queue if
-    its messages were rejected or redriven into that queue separately.
+    """How many more entries than batches the queue has. An entry is the part of a batch that was
+    put into the queue at one time. A batch has several entries if its messages were rejected or
+    redriven into the queue separately.
     """
 
 
@@ -245,7 +248,10 @@ class Engine(Protocol):
 
     def queues(self) -> list[QueueInfo]: ...
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return large payloads' chunk queues that begin with `prefix`, if `queues` omits them."""
+        """List the queues of large payloads' chunks whose names begin with `prefix`.
+
+        The list is empty if `queues` already includes such queues.
+        """
 
     def exchange(self, name: str) -> ExchangeSpec | None: ...
     def exchanges(self) -> list[ExchangeSpec]: ...
@@ -288,10 +294,12 @@ class Engine(Protocol):
         only one.
 
         With `exclusive`, the consumer has the queue to itself, and an ack timeout ends it. Other
-        consumers get `Unavailable` while it or its unacked messages remain, and it gets
-        `Unavailable` while others remain. This needs an engine with the guarantee `exclusive`.
+        consumers get `Unavailable` while the exclusive consumer or its unacked messages remain. A
+        new exclusive consumer gets `Unavailable` while other consumers remain. This needs an engine
+        with the guarantee `exclusive`.
 
-        If `kind` is given, the consumer takes only messages of that extension's kind, by its rules.
+        If `kind` is given, the consumer takes only that kind of message, which an extension adds,
+        and follows that kind's rules for timeouts and credit.
         """
 
     def add_credit(self, consumer: int, messages: int) -> None: ...
@@ -314,7 +322,7 @@ class Engine(Protocol):
     ) -> list[Delivery]:
         """Deliver the oldest batches, up to about `messages` messages.
 
-        For `kind`, see `consume`.
+        If `kind` is given, only that kind of message is delivered, see `consume`.
         """
 
     async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
@@ -326,10 +334,11 @@ class Engine(Protocol):
         """
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
-        """Deliver a client's unacked message again. It must be foreign (an extension's kind).
+        """Redeliver a client's unacked message. The message must be of an extension's kind.
 
-        Returns false if another server may have the message, and is asked to deliver it. Raises
-        `NotFound` if no queue holds it, `AccessRefused` if it belongs only to other clients.
+        Returns False if another server may have the message. That server is then asked to deliver
+        it. Raises `NotFound` if no queue holds the message, and `AccessRefused` if it belongs only
+        to other clients.
         """
 
     def ack(self, owner: object, tag: int, bits: Bitmap | None) -> Awaitable[None]:
@@ -357,8 +366,8 @@ class Engine(Protocol):
         after the usual back-off, or at once if `tried` is false, which means that no attempt is
         counted. After a restart of the engine they are delivered at once.
 
-        Without the guarantee `partial_ack`, dead letters may wait for the rest of their batch to be
-        settled, and the awaitable doesn't wait for that.
+        If the engine lacks the guarantee `partial_ack`, it may dead-letter the messages only when
+        the rest of their batch is settled. The awaitable doesn't wait for that.
         """
 
     def release(self, owner: object, *, lost: bool = False) -> None:
@@ -371,7 +380,7 @@ class Engine(Protocol):
 
     async def purge(self, queue: str) -> int: ...
     def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
-        """Peek without reading from disk. The headers then lack the receivers and the exchange."""
+        """List batches like `peek`, from memory only. The headers lack receivers and exchange."""
 
     async def peek(
         self, queue: str, *, batches: int, offset: int = 0, pos: int = 0
@@ -428,8 +437,8 @@ class Engine(Protocol):
     def tell_servers(self, group: str) -> None:
         """Send a notice to any other servers that share these queues.
 
-        The notice names a group of clients whose key record has changed, or has a prefix that
-        `KeyDirectory` defines.
+        The notice is either the name of a group of clients whose key record has changed, or a text
+        with one of the prefixes that `KeyDirectory` defines.
         """
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:

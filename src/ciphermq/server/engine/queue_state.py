@@ -39,7 +39,7 @@ def state_of(queue: Queue, times: Times) -> QueueState:
 
 
 def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueState:
-    """Return the state of a queue that is split into one part for each consuming client.
+    """Return the state of a cluster's queue, which has one local part for each consuming client.
 
     `unconsumed` says that messages are waiting outside these parts, and nobody consumes the queue.
     """
@@ -61,9 +61,10 @@ def sum_of(
 ) -> QueueInfo:
     """Return the counts of a queue whose messages are only partly at this server.
 
-    `here` are the parts at this server. `waiting` is the number of batches elsewhere, and
-    `since_ms` is when the first of them arrived, or 0. `arriving` is the number of messages still
-    to come from another engine, and `consumers` the number of consumers at other servers.
+    `here` has the counts of the queue's parts at this server. `waiting` is the number of batches
+    that are stored elsewhere, and `since_ms` is when the first of those batches arrived, or 0.
+    `arriving` is the number of messages still to come from another engine, and `consumers` is the
+    number of consumers at other servers.
     """
     return QueueInfo(
         spec=spec,
@@ -134,7 +135,7 @@ def _why_parked(queue: Queue) -> str:
 
 
 def peeked(entry: QueueEntry, sealed: Sealed | None, pos: int = 0) -> Peeked:
-    """Describe an entry. If `sealed` is None, use only what the broker has in memory."""
+    """Describe a waiting batch for an operator. Without `sealed`, its header is incomplete."""
     batch = entry.batch
     return Peeked(
         batch_id=batch.batch_id,

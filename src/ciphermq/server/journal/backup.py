@@ -28,8 +28,8 @@ from ciphermq.server.journal.tools import Progress, extent
 
 _CHUNK: Final = 4 * limits.MIB
 _OPEN_ATTEMPTS: Final = 10
-"""How often to try opening all segments. An attempt fails if the broker drops a segment between
-listing and opening.
+"""How often a backup tries to open all of the journal's segments. An attempt fails if the running
+broker deletes a segment after it was listed and before it is opened.
 """
 _SPARE_DESCRIPTORS: Final = 64
 
@@ -91,7 +91,9 @@ def _opened(files: OsFiles, directory: Path) -> Iterator[dict[int, int]]:
                     stack.callback(files.close, fd)
                     sources[segment] = fd
             except FileNotFoundError:
-                continue  # the segment was just dropped; its needed records are in a newer one
+                # The broker has just deleted a segment. Its needed records are now in a newer
+                # segment, so list the segments again.
+                continue
             yield sources
             return
     raise JournalError(f"{directory}: segments are dropped faster than they can be opened")
@@ -102,7 +104,8 @@ def _allow_descriptors(count: int) -> None:
     need = count + len(list(Path("/dev/fd").iterdir())) + _SPARE_DESCRIPTORS
     if soft != resource.RLIM_INFINITY and soft < need:
         most = need if hard == resource.RLIM_INFINITY else min(need, hard)
-        # macOS has a lower limit than it reports. Opening a segment then fails, and says why.
+        # macOS has a lower limit on open files than it reports, so this call can fail. Ignore that:
+        # if the limit is too low, opening a segment fails with a clear error.
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
 
@@ -130,9 +133,9 @@ def _check(
     try:
         copied, end, torn = _scan_copy(files, directory, target)
     except JournalDamaged:
-        # On a full disk the broker removes a half-written group of records and writes another in
-        # its place, so a copy of the last segment may hold parts of both. A second copy is
-        # consistent.
+        # When the disk is full, the broker removes a half-written group of records and writes
+        # another in its place. Our copy of the last segment may then hold parts of both groups,
+        # which looks like damage. So copy that segment again.
         last = max(sources)
         files.unlink(segment_path(target, last))
         for _ in _copy_file(files, sources[last], segment_path(target, last)):
@@ -162,7 +165,9 @@ def _scan_copy(
 
     def on_gap(gap: Gap) -> None:
         nonlocal torn
-        if gap.followed:  # the copy is as damaged as its source, so name the source
+        # This is real damage, not a half-written end. The copy only repeats it, so name the
+        # original file in the error.
+        if gap.followed:
             raise damaged(directory, gap._replace(path=directory / gap.path.name))
         torn = gap
 

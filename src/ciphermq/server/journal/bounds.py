@@ -42,7 +42,10 @@ FILE_SIZE: Final = 2 * _SLOT_SIZE
 
 
 class Bounds(NamedTuple):
-    """The minimum extent that a log must have. All numbers are 0 in a log without records."""
+    """How far a log must reach at both ends, so that missing segments can be noticed.
+
+    All numbers are 0 in a log without records.
+    """
 
     journal: bytes
     """The journal's random id, which doesn't change with compactions, repairs and backups."""
@@ -55,7 +58,7 @@ class Bounds(NamedTuple):
     sequence: int = 0
     """The sequence number of a group of records in the last segment that is known to be synced."""
     closed: bool = False
-    """Whether the log was closed after the group `sequence`."""
+    """Whether the log was closed properly, so that the group of records `sequence` is its last."""
 
     def outgrown(self, end: ScannedGroup | None) -> bool:
         """Whether a log that ends with `end` was extended by an older broker.
@@ -66,8 +69,9 @@ class Bounds(NamedTuple):
             return False
         if self.closed:
             return end.segment > self.last or end.sequence > self.sequence
-        # The bounds are updated after a new segment's first group of records is written, and a
-        # crash may come in between. So that one extra group doesn't count.
+        # The file ``bounds`` is updated only after a new segment's first group of records is
+        # written, and a crash may come in between. So one such extra group is no sign of an older
+        # broker.
         return (end.segment, end.start) > (self.last + 1, BLOCK_SIZE)
 
 
@@ -98,7 +102,7 @@ class BoundsFile:
 
     @property
     def journal_id(self) -> str:
-        """The journal's id in hex; empty if there are no bounds."""
+        """The journal's id in hex, or an empty string if the file is missing or damaged."""
         return "" if self.bounds is None else self.bounds.journal.hex()
 
     def current(self) -> Bounds:
@@ -145,10 +149,10 @@ class BoundsFile:
         self.write(bounds)
 
     def missing_at_start(self, segments: list[int], end: ScannedGroup | None) -> list[Gap]:
-        """Return what is missing before `segments`, in a log whose last records are in `end`.
+        """Return the segments that should come before `segments`, but are missing.
 
-        If a broker is running, this object must have been created after `segments` and `end` were
-        read.
+        `end` is the log's last good group of records. If a broker is running, this object must have
+        been created after `segments` and `end` were read.
         """
         if self.damaged:
             reason = "the file is damaged, so nothing shows whether segments are missing"
@@ -157,8 +161,9 @@ class BoundsFile:
         if bounds is None or not bounds.first or not segments or bounds.outgrown(end):
             return []
         gaps = self._missing(bounds.first, min(segments[0] - 1, bounds.last))
-        # An older broker compacts without updating the bounds. That looks like a loss if it began
-        # no new segment or, after an orderly stop, wrote nothing. So the error mentions that
+        # An older broker deletes compacted segments without updating the file ``bounds``. We can
+        # tell that such a broker has run only if it began a new segment, or wrote anything after an
+        # orderly stop. Otherwise its compaction looks like a loss, so the error mentions that
         # possibility.
         older = " (nothing is lost if an older CipherMQ has run here since, and compacted it)"
         return [gap._replace(reason=gap.reason + older) for gap in gaps]

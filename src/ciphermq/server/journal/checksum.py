@@ -1,8 +1,9 @@
 """CRC-32 with zlib's polynomial, by the fastest implementation that is installed.
 
-Each payload is checked when it is written and when it is read, which takes a tenth of the broker's
-time with zlib. ISA-L implements the same function with the processor's own instructions (the extra
-`fast`). The checksums are equal, so a journal can be read with and without it.
+Each payload's checksum is computed when the payload is written and when it is read. With zlib, that
+takes a tenth of the broker's time. The library ISA-L, which the extra `fast` installs, computes the
+same function with special processor instructions. The checksums are equal, so a journal can be read
+with or without ISA-L.
 """
 
 from __future__ import annotations

@@ -42,12 +42,13 @@ from ciphermq.server.journal.disk import Buffer
 MAGIC: Final = b"CMQJRNL2"
 VERSION: Final = 1
 BLOCK_SIZE: Final = 4096
-"""The size of the header block. It is one page, so the first group never shares a page with the
-header.
+"""The size of the block that holds a segment's header. The block fills a whole memory page, so
+writing the first records never rewrites the header's page.
 """
 SPARE_AT: Final = BLOCK_SIZE // 2
-"""The offset of the header's second copy. The header is stored twice, because without its secret
-the whole segment would be unreadable.
+"""The offset of the second copy of a segment's header. The header is stored twice, because the
+segment's checksums depend on a secret in it. Without the header, the whole segment would be
+unreadable.
 """
 
 _HEADER: Final = struct.Struct(">8sIQQ16s")
@@ -63,7 +64,10 @@ _U32: Final = 0xFFFFFFFF
 
 
 class BadBytes(Exception):
-    """Raised for bytes that don't match the format. `reason` completes "at offset N: ..."."""
+    """Raised for bytes that don't match the format of a segment file.
+
+    `reason` is worded so that it can follow "at offset N: " in an error message.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -105,14 +109,16 @@ class SegmentHeader:
     def __init__(self, segment: int, first_sequence: int, secret: bytes) -> None:
         self.segment = segment
         self.first_sequence = first_sequence
-        """The sequence number of the segment's first group of records, one above the previous
-        segment's last.
+        """The sequence number of the segment's first group of records (records that were written
+        together). Groups are numbered consecutively across segments.
         """
         self.secret = secret
         self.marker = secret[:8]
         """The bytes that begin each of the segment's groups of records."""
         self.seed = crc32(segment.to_bytes(8, "big"), crc32(secret[8:]))
-        """The start value of the segment's CRCs, before the offset is mixed in."""
+        """The value from which the start value of each CRC in the segment is derived, by XOR with
+        the offset of the checked bytes.
+        """
 
     def encode(self) -> bytes:
         """Return the header block."""
@@ -166,9 +172,10 @@ class GroupHeader(NamedTuple):
 def encode_group(
     header: SegmentHeader, offset: int, sequence: int, entries: Sequence[JournalEntry]
 ) -> tuple[list[Buffer], list[tuple[int, Location | None]]]:
-    """Encode records as one group at `offset`; return buffers, and each ``(lsn, location)``.
+    """Encode records as one group, which will be written at `offset` of the segment's file.
 
-    Payloads are not copied: they are among the buffers.
+    Returns the buffers to write, and each record's number with its payload's location. The payloads
+    are among the buffers, and are not copied.
     """
     segment, seed = header.segment, header.seed
     pack, pack_crc = _RECORD_BODY.pack, _CRC.pack
@@ -215,9 +222,9 @@ def decode_group_header(data: bytes, header: SegmentHeader, offset: int) -> Grou
 
 
 def first_lsn(data: bytes, header: SegmentHeader, offset: int) -> int:
-    """Return the number of a group's first record from its first bytes, or raise `BadBytes`.
+    """Return the number of a group's first record, or raise `BadBytes`.
 
-    The record itself is not checked.
+    `data` is the beginning of the group of records. The record's own checksum is not checked.
     """
     decode_group_header(data, header, offset)
     if len(data) < GROUP_SIZE + RECORD_SIZE:
@@ -229,9 +236,10 @@ def first_lsn(data: bytes, header: SegmentHeader, offset: int) -> int:
 def decode_index(
     index: bytes, group: GroupHeader, header: SegmentHeader, offset: int
 ) -> list[Record]:
-    """Decode the records of the group whose index begins at `offset` of the file.
+    """Decode the records of a group from its index: their headers and metadata, without payloads.
 
-    Raises `BadBytes`. This is the innermost loop of recovery: about a microsecond a record.
+    `offset` is the index's position in the file. Raises `BadBytes`. This is the innermost loop of
+    recovery, and takes about a microsecond for each record.
     """
     segment, seed, unpack = header.segment, header.seed, _RECORD.unpack_from
     new = tuple.__new__  # takes a third of the time of Location(...)

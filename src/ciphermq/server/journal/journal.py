@@ -60,15 +60,16 @@ from ciphermq.server.journal.writer import (
 )
 
 Snapshot = Callable[[], tuple[int, bytes]]
-"""A function that returns the kind and metadata of a snapshot record. The snapshot replaces
-everything in older segments except the payloads.
+"""A function that returns the kind and metadata of the record with which each segment begins. This
+snapshot contains the state that would otherwise be lost with older segments, apart from their
+payloads.
 """
 
 MAX_SIZE: Final = 1 << 30
 """The maximum size of a segment, group or record, so that lengths and offsets are below 2**32."""
 _LEND_TIMEOUT: Final = 10.0
-"""Seconds to wait for the writer thread to lend disk space to another file. The wait is limited,
-because the writer may have stopped.
+"""Seconds to wait for the writer thread to release some of the journal's reserved disk space, so
+that another file can use it. The wait is limited, because the writer may have stopped.
 """
 
 
@@ -115,8 +116,8 @@ class Journal:
         _check_size("a segment", segment_size, SMALLEST_SEGMENT)
         _check_size("a group", max_group, 1)
         self.identity = ""
-        """The journal's id, which `open` reads from the file ``bounds``. Empty if a full disk had
-        no space for that file.
+        """The journal's id, which `open` reads from the file ``bounds``. The id is empty if that
+        file could not be created because the disk was full.
         """
         self._directory = directory
         self._files = OsFiles() if files is None else files
@@ -130,8 +131,10 @@ class Journal:
         self._snapshot: Snapshot | None = None
         self._lock_fd = -1
         self._space_left = 0  # bytes left in the last segment that was begun
-        self._rotations = 0  # segments begun, counted as the writer does
-        self._refunded = 0  # how much of `writer.refunded` is in `_space_left` already
+        self._rotations = 0  # how many segments were begun; `writer.rotations` follows this count
+        # The writer counts the bytes of refused records in `writer.refunded`. This many of them
+        # were already added back to `_space_left`.
+        self._refunded = 0
         self._next_lsn = 1
         self._appended_bytes = 0
         self._deferred: list[JournalEntry] = []  # appended, but not yet passed to the writer
@@ -298,19 +301,20 @@ class Journal:
                 self._writer.queue.put(entry)
 
     def resume(self, refused: int) -> None:
-        """Accept payloads again, once all refusals up to the record `refused` have been reported.
+        """Accept records with payloads again, after a full disk has caused refusals.
 
-        Only records appended after this call may be written, because an earlier record could
-        overtake a refused one.
+        Call this once the senders have been told of all refusals up to the record `refused`.
+        Payloads that were appended before this call are still refused, because they could overtake
+        a refused one.
         """
         self._running().resumed = (refused, self._next_lsn)
 
     def _begin_segment(self, writer: JournalWriter, size: int) -> None:
         """Begin a new segment, unless refused records have left enough space in this one."""
         if writer.rotations == self._rotations:
-            # Refused records take no space, so give their bytes back. Otherwise refused publishes
-            # would begin one segment after another on a full disk, and the snapshots in them would
-            # use up the reserve.
+            # Records that the full disk refused take no space in the segment, so add their bytes
+            # back to its free space. Otherwise refused publishes would begin one segment after
+            # another, and the snapshot at the start of each would use up the reserved disk space.
             self._space_left += writer.refunded - self._refunded
             self._refunded = writer.refunded
             if size <= self._space_left:
@@ -330,8 +334,9 @@ class Journal:
         self._refunded = 0
         size = ENTRY_OVERHEAD + len(meta)
         self._appended_bytes += size
-        # Each segment begins with a snapshot record. Leave at least half a segment after it.
-        # Otherwise a snapshot as large as a segment would be written again with each record.
+        # Each segment begins with a snapshot record, which can be large. Always leave at least half
+        # a segment's size for the records after it. Otherwise a snapshot as large as a segment
+        # would make every record begin a new segment, with another snapshot.
         self._space_left = max(self._segment_size - BLOCK_SIZE - size, self._segment_size // 2)
 
     def _unusable(self) -> Exception:
@@ -365,8 +370,8 @@ class Journal:
     def count_live(self, segment: int, records: int, size: int) -> None:
         """Count `records` payloads of a segment, of `size` bytes together, as still needed.
 
-        This is for the payloads before the position at which a start resumes, which are not
-        replayed. Negative numbers release payloads.
+        A start that resumes from a checkpoint doesn't replay the older records, so their payloads
+        have to be counted with this method. Negative numbers count payloads as no longer needed.
         """
         self._usage.changed(segment, records, size)
 
@@ -378,8 +383,8 @@ class Journal:
     def mark(self, lsn: int, before: WrittenGroup) -> Mark:
         """Return the position after the durable record `lsn`, from which a start can resume.
 
-        This may be called on any thread. `before` is the value that `last_group` had when `lsn` was
-        the last appended record, or an earlier value.
+        This may be called on any thread. `before` must be a value of `last_group` that was read
+        before any record after `lsn` was appended.
         """
         last = self.last_group
         if last is None or last.lsn < lsn:
@@ -402,8 +407,8 @@ class Journal:
     def rotate_if_due(self) -> None:
         """Begin a second segment if the disk is full, and compacting the first would free space.
 
-        That is necessary because the last segment is never dropped. Calls `snapshot`, as `append`
-        does.
+        The last segment is never deleted, so a log with only one segment can't free any space. This
+        calls the `snapshot` callback, as `append` does.
         """
         writer = self._running()
         under_way = writer.rotations != self._rotations
@@ -418,10 +423,10 @@ class Journal:
         self._running().queue.put(Probe())
 
     def lend_space(self) -> bool:
-        """Release a little of the reserved disk space for another file; return whether it was.
+        """Give up a little reserved disk space for another file; return whether that was possible.
 
-        Blocks until the writer has done so, and must therefore not be called on the thread that
-        appends.
+        This blocks until the writer thread has released the space. So it must not be called on the
+        thread that appends.
         """
         if self._writer is None or self._thread is None or self._closed:
             return False
@@ -441,7 +446,7 @@ class Journal:
 
     @property
     def available(self) -> int:
-        """The bytes that records appended as `essential` may take: free and reserved space."""
+        """The bytes that compaction's copies may take: the free space plus the reserved space."""
         return self._reserve.held + (max(0, self._writer.free) if self._writer else 0)
 
     def drop_oldest(self, segment: int) -> Future[None]:

@@ -1,10 +1,10 @@
 """Marks: places in the log from which a start can resume, without reading the earlier records.
 
-Whoever makes a mark also saves the state that results from all records up to it. A start may use
-the mark only if the log before it hasn't changed since. Reading that part again would take as long
-as a replay, so the closed segments are checked by their inode, size and ctime. The last segment
-still grows, so some of its bytes are compared instead. Any difference, as after a restored backup
-or a repair, means a full replay, which finds all damage.
+The caller that makes a mark also saves the state that results from all records up to the mark. A
+start may use the mark only if the log before it hasn't changed since. Reading that part again would
+take as long as a replay, so the closed segments are checked by their inode, size and ctime. The
+last segment still grows, so some of its bytes are compared instead. If anything differs, as after a
+restored backup or a repair, the start replays the whole log, which also finds any damage.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ CACHE: Final = "index"
 rebuilt from the log.
 """
 CHECKPOINT: Final = "checkpoint"
-"""The name of the file in `CACHE` that holds the last checkpoint and its `Mark`."""
+"""The name of the file in the directory `CACHE` that holds the last checkpoint."""
 _TAIL: Final = 1 * limits.MIB
-"""How many bytes of the log before a `Mark` are compared, to check that the log is the same. This
-is enough to include a batch, whose id is unique.
+"""Before a start resumes from a checkpoint, it compares a checksum of this many bytes of the log,
+to check that the log is still the same one. That is enough to include a batch, whose id is unique.
 """
 
 
@@ -67,8 +67,9 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     that the log reaches this position.
     """
     tail: int
-    """A checksum of the bytes before the end of `proof`. It is needed because a log that was
-    continued from a restored backup may have a different group with the same numbers there.
+    """A checksum of the log's last bytes up to the end of the group of records `proof`. The record
+    numbers alone are not enough: a log that was continued from a restored backup may have different
+    records with the same numbers.
     """
     closed: list[StampedSegment]
     """All segments before `first`."""
@@ -82,7 +83,10 @@ def make_mark(
     proof: WrittenGroup,
     closed: Iterable[ClosedSegment],
 ) -> Mark:
-    """Return the position after the record `lsn`, leaving out segments dropped meanwhile."""
+    """Return a position after the record `lsn`, from which a later start can resume.
+
+    Any of the `closed` segments that were deleted meanwhile are left out.
+    """
     stamped = []
     for segment in closed:
         try:

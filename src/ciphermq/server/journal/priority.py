@@ -21,21 +21,23 @@ from typing import Final
 from ciphermq._common import clock
 
 _YIELD_AFTER: Final = 0.000_5
-"""Seconds that the writer may spend in a system call before the event loop yields to it."""
+"""If the writer thread has been in a system call for more than this many seconds, it is probably
+waiting for the GIL, and the event loop yields to it.
+"""
 _MOMENT: Final = 0.000_1
-"""Seconds that the event loop waits for the writer. A sleeping thread wakes up in half that
-time.
+"""Seconds for which the event loop blocks, so that the writer thread can take the GIL. A sleeping
+thread wakes up in half that time.
 """
 _FIRST_PAUSE: Final = 0.001
 _LONGEST_PAUSE: Final = 0.016
-"""The longest pause in seconds before the event loop yields to the writer thread again. The pause
-doubles after each failed attempt, so a slow disk costs the event loop a few per cent of its time at
-most.
+"""If yielding the GIL didn't let the writer thread run, the event loop pauses before it yields
+again. The pause doubles each time, up to this many seconds. So a slow disk costs the event loop a
+few per cent of its time at most.
 """
 
 
 class WriterPriority:
-    """Lets the writer thread get the GIL: it reports its state, and the event loop yields."""
+    """Lets the writer thread get the GIL: the writer reports its state, and the loop yields."""
 
     def __init__(self) -> None:
         self.idle = True
@@ -77,7 +79,7 @@ class WriterPriority:
         now = clock.source.monotonic()
         if now - self._call_began < _YIELD_AFTER or now < self._next:
             return
-        self._progress.acquire(blocking=False)  # clear an old signal
+        self._progress.acquire(blocking=False)  # discard any earlier sign of the writer's progress
         if self._progress.acquire(timeout=_MOMENT):
             self._pause = _FIRST_PAUSE
         else:

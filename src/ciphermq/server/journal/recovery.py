@@ -10,7 +10,7 @@ only if no good group follows them in the file and no segment follows the file. 
 have a complete index and torn payloads. So the payloads of the last group are checked too, but only
 if nothing at all follows it.
 
-The log must also reach as far as its `bounds` say, at both ends. Bad bytes within the bounds are
+The file ``bounds`` records how far the log must reach at both ends. Bad bytes within that range are
 always damage, never a torn end.
 
 Bytes that can be read may still be missing on the device: if a sync failed just before, the kernel
@@ -73,8 +73,8 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     replayed.
     """
     unchecked: bool = False
-    """Whether an older version was the last to write the log, so that the file ``bounds`` doesn't
-    show where the log should begin.
+    """Whether a missing first segment would go unnoticed. That is so if an older version was the
+    last to write the log, because it doesn't record the first segment in the file ``bounds``.
     """
 
     def describe(self) -> str:
@@ -158,7 +158,7 @@ class _Recovery:
         self._bounds = bounds
         self._resume = resume
         self._since = 0
-        self._proven = 0  # the last record that `Mark.proof` shows was on the disk
+        self._proven = 0  # the checkpoint shows that records up to this number were synced
         self._files = files
         self._directory = directory
         self._replay = replay
@@ -167,7 +167,8 @@ class _Recovery:
         self._segment = 0  # the segment whose groups are being replayed
         self._groups = 0
         self._records = 0
-        self._size = 0  # this and the following are sums over that segment so far
+        # This and the following counters are sums over the segment that is being replayed.
+        self._size = 0
         self._snapshot = 0
         self._payloads = 0
         self._payload_bytes = 0
@@ -196,7 +197,9 @@ class _Recovery:
         end = last.group if last else None
         self._check_bounds(end)
         bounds = self._bounds.bounds
-        # On a copy-on-write file system even writing the last group again needs free space.
+        # Recovery writes the last group of records again, to be sure that it is on the device. On a
+        # copy-on-write file system even that needs free space, so use the reserved space if the
+        # disk is full.
         tail = reserve.retry(
             lambda: self._make_durable(last), end.end - end.start if end else BLOCK_SIZE
         )
@@ -239,7 +242,7 @@ class _Recovery:
             return False
         known = self._bounds.bounds
         if group.records[-1][0] <= self._proven or (known and group.sequence <= known.sequence):
-            return False  # the group was synced, so a crash can't explain a bad payload
+            return False  # these records were synced, so a crash can't explain a bad payload
         with SegmentScan(self._files, self._directory, group.segment) as scan:
             bad = scan.bad_payloads(group)
         if not bad:
@@ -270,7 +273,9 @@ class _Recovery:
                 payloads += 1
                 payload_bytes += location.length
                 overhead += RECORD_SIZE + len(meta)
-                if lsn <= since:  # not replayed, so the caller counts these with `count_live`
+                # A checkpoint covers this record, so it is not replayed. The caller counts such
+                # payloads with `Journal.count_live`.
+                if lsn <= since:
                     self._usage.released(location)
             if lsn > since:
                 replay(lsn, kind, meta, location)
@@ -279,10 +284,10 @@ class _Recovery:
         self._overhead += overhead
 
     def _account(self) -> None:
-        """Add what was replayed of a segment to its usage, once for all of its groups.
+        """Add the totals of the replayed segment to the statistics of disk usage.
 
-        Until then the segment's live bytes are too low, but nobody reads that number before
-        recovery ends.
+        This is done once for each segment. Until then the segment's count of needed bytes is too
+        low, but nobody reads that number before recovery ends.
         """
         if self._size:
             written = Written(
@@ -299,7 +304,10 @@ class _Recovery:
     # --- making it durable ----------------------------------------------------------------------
 
     def _make_durable(self, last: _Last | None) -> ActiveSegment | None:
-        """Cut off what follows `last`, write `last` again and sync; return the last segment."""
+        """Cut the log after the group of records `last`, and write and sync that group again.
+
+        Returns the log's last segment, or None if the log has no records.
+        """
         files = self._files
         segments = list_segments(files, self._directory)
         keep = last.group.segment if last else 0

@@ -14,7 +14,7 @@ from ciphermq.server.journal.segments import list_segments, lock_directory, segm
 
 
 def remove(directory: Path, *, files: Files | None = None) -> None:
-    """Delete the log's files; the directory stays, with a ``bounds`` file for an empty log.
+    """Delete the log's files. The directory stays, with a file ``bounds`` that says it is empty.
 
     Segments are deleted oldest first, as in compaction, so a crash leaves a valid log. Raises
     `JournalInUse`.

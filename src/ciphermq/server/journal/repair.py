@@ -56,14 +56,15 @@ class Repaired(msgspec.Struct, frozen=True):
     lost: list[Problem]
     """Each place in the old files that could not be salvaged.
 
-    Empty if this call only finished an interrupted repair; then `verify` of `aside` lists them.
+    The list is empty if this call only finished an interrupted repair. In that case, `verify` finds
+    these places in the directory `aside`.
     """
     snapshot: str
-    """A sentence that says what replaced the log's lost first snapshot. Empty if it was not
-    lost.
+    """A sentence for the operator, if the snapshot of queues, exchanges and bindings at the log's
+    start was lost. It says what replaced the snapshot. Empty if the snapshot was not lost.
     """
     aside: Path | None
-    """The directory of the old files; None if they stay in use."""
+    """The directory to which the damaged files were moved, or None if they stay in use."""
 
 
 def check_repaired(files: Files, directory: Path) -> None:
@@ -149,7 +150,7 @@ def _last_group(
 
 
 def _delete_checkpoint(files: Files, directory: Path) -> None:
-    """Delete the checkpoint, which would still fit the log but refer to lost batches."""
+    """Delete the checkpoint. A start would still accept it, but it may refer to lost batches."""
     with contextlib.suppress(FileNotFoundError):
         files.unlink(directory / CACHE / CHECKPOINT)
         files.sync_directory(directory / CACHE)
@@ -218,7 +219,7 @@ class _Salvage:
             raise
 
     def _replace_snapshot(self, group: ScannedGroup, entries: list[JournalEntry]) -> None:
-        """Begin the log with a snapshot: if the first is lost, use a later segment's instead."""
+        """If the snapshot at the log's start is lost, insert the snapshot of a later segment."""
         if group.start == BLOCK_SIZE and entries[0].lsn == group.records[0][0]:
             return
         found = self._next_snapshot(group.segment)
@@ -276,4 +277,4 @@ def _good_entries(scan: SegmentScan, group: ScannedGroup) -> Iterator[JournalEnt
 
 
 def _ignore(_gap: Gap) -> None:
-    """Ignore a gap, because `verify` has listed it."""
+    """Ignore a damaged place in the log, because `verify` reports these places."""

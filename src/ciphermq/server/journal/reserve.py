@@ -13,21 +13,23 @@ from ciphermq.server.journal.disk import NO_SPACE, Files
 NAME: Final = "reserve"
 _STEPS: Final = 256
 _LARGEST_STEP: Final = 64 * limits.KIB
-"""The reserve is released in steps of a 256th of its size, up to this many bytes. Steps are small,
-because whatever the journal doesn't use of a step is soon taken by the program that filled the
-disk, or by the broker's own logs.
+"""On a full disk, the reserved space is released in steps. A step is a 256th of the reserve's size,
+but at most this many bytes. Steps are small, because any part of a step that the journal doesn't
+use is soon taken by the program that filled the disk, or by the broker's own logs.
 """
 _LEFT_STEPS: Final = 4
-"""If the disk is too full for the whole reserve, this many steps (see `_LARGEST_STEP`) stay free
-for the catalog and the audit trail.
+"""If the disk is too full for the journal's whole reserve of space, the journal reserves as much as
+fits, but leaves some space free for the catalog and the audit trail. This is that space, in steps
+of up to `_LARGEST_STEP` bytes.
 """
 _LOAN_BYTES: Final = 256 * limits.KIB
-"""The bytes that are released for other files: either for a start before the journal is open
-(SQLite's shared memory and write-ahead log, the audit trail), or for a key record.
+"""How many bytes of its reserved disk space the journal gives up at a time for other files, when
+the disk is full. A start needs such space before the journal is open (for SQLite's shared memory
+and write-ahead log, and for the audit trail), and so does storing a key record.
 """
 _LENT_FRACTION: Final = 8
-"""On a full disk, the catalog may borrow at most an eighth of the reserve for key records, so that
-the rest can hold the copies that compacting a segment makes.
+"""On a full disk, the catalog may take at most an eighth of the journal's reserved space for key
+records. The rest is needed for the copies that compaction makes.
 """
 _PAGE: Final = 4 * limits.KIB
 
@@ -58,7 +60,7 @@ class Reserve:
         return self.held >= self.size
 
     def open(self) -> None:
-        """Open the file, if there is one. `remake` gives it its size."""
+        """Open the reserve's file, if there is one. `remake` then gives the file its full size."""
         with contextlib.suppress(FileNotFoundError):
             self._fd = self._files.open(self._path)
             self.held = self._files.size(self._fd)
@@ -66,8 +68,8 @@ class Reserve:
     def remake(self) -> bool:
         """Allocate the whole reserve, or as much as fits; return whether it is whole.
 
-        Even a partial reserve matters, because the space of one dropped segment is needed to
-        compact the next.
+        Even a partial reserve is useful: it keeps the space that deleting one segment has freed,
+        and compacting the next segment needs that space.
         """
         if self.held > self.size:
             self.held = self.size
@@ -106,7 +108,7 @@ class Reserve:
         return True
 
     def lend(self) -> bool:
-        """Release a little disk space for the catalog; return False if it has had its share."""
+        """Release a little disk space for the catalog; return False if it may not have more."""
         if self._lent * _LENT_FRACTION >= self.size:
             return False
         self._lent += _LOAN_BYTES
@@ -140,10 +142,10 @@ class Reserve:
 def free_space_for_start(files: Files, directory: Path) -> Iterator[None]:
     """If the disk is full, release a little of the space that the log in `directory` reserves.
 
-    The journal takes back the unused part when it is opened. If the block fails, this function
-    takes it back instead. Otherwise a service manager that keeps repeating a failed start would use
-    up the reserve. The function raises no error of its own, since the start reports a journal that
-    is missing, in use or unreadable.
+    The journal takes back the unused part of that space when it is opened. If the ``with`` block
+    fails, this function takes the space back instead. Otherwise a service manager that keeps
+    repeating a failed start would use up the reserve. The function raises no error of its own,
+    since the start reports a journal that is missing, in use or unreadable.
     """
     held = 0
     with contextlib.suppress(OSError):

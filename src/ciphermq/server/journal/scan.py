@@ -25,21 +25,21 @@ from ciphermq.server.journal.format import (
 from ciphermq.server.journal.segments import list_segments, segment_path
 
 _WINDOW: Final = 1 * limits.MIB
-"""Bytes read at once where the groups of records are small. Reading their payloads too costs less
-than making more calls.
+"""How many bytes a scan of the log reads at once while the records are small. This includes
+payloads that the scan doesn't need, but reading them costs less than making more system calls.
 """
 _HEADER_WINDOW: Final = 16 * limits.KIB
-"""Bytes read at once after a payload was skipped. This covers the header of the next group of
-records, and usually the group's whole index.
+"""How many bytes a scan of the log reads at once after it has skipped large payloads. This covers
+the header of the next group of records, and usually the metadata of all its records.
 """
 _NEAR: Final = 64 * limits.KIB
-"""If the next read begins less than this far after the buffer's end, it counts as sequential, not
-as a skip.
+"""If the next read begins less than this many bytes after the buffer's end, the scan counts as
+sequential, and reads `_WINDOW` bytes ahead.
 """
 
 
 class ScannedGroup(NamedTuple):
-    """A group of records that were written together. The records are checked, the payloads not."""
+    """Records that were written together. Their checksums are verified, but not their payloads'."""
 
     segment: int
     start: int
@@ -57,14 +57,17 @@ class Gap(NamedTuple):
     """The offset where good bytes begin again, or the end of the file."""
     reason: str
     followed: bool
-    """Whether the log continues with data that could only be written after this place was synced.
-    If so, the gap is damage. Otherwise it is the end of the log, which a crash has left half
-    written.
+    """Whether more of the log was written after this place had been synced. If so, the bytes here
+    were once good, and the gap is damage. Otherwise the gap is the end of the log, which a crash
+    has left half written.
     """
 
 
 class SegmentScan:
-    """An open segment file. `BadBytes` from its methods always refers to the offset asked for."""
+    """A segment file that is open for scanning.
+
+    When a method raises `BadBytes`, the error is about the offset that the caller asked for.
+    """
 
     def __init__(self, files: Files, directory: Path, segment: int) -> None:
         self.path = segment_path(directory, segment)
@@ -187,7 +190,8 @@ class _Order:
         self._on_gap = on_gap
 
     def gap(self, path: Path, start: int, end: int, reason: str, *, followed: bool) -> None:
-        self.sequence = None  # so that the next group doesn't report the same gap again
+        # Forget the expected number, or the next records would report this gap again.
+        self.sequence = None
         self._on_gap(Gap(path, start, end, reason, followed))
 
 
@@ -196,8 +200,8 @@ def _header(scan: SegmentScan, state: _Order, *, last: bool) -> bool:
     try:
         scan.read_header()
     except BadBytes as bad:
-        # A header is synced before any group is written. So a bad header can be an interrupted
-        # write only if the file has no groups.
+        # A segment's header is synced before any record is written. So an interrupted write can
+        # explain a bad header only in the last segment, and only if the file has no records.
         followed = not last or scan.size > BLOCK_SIZE
         try:
             scan.read_header(spare=True)

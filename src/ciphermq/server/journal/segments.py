@@ -25,16 +25,16 @@ _OPEN_READERS: Final = 64
 """How many segments are kept open for reading. That is far below any descriptor limit, and most
 reads are in the oldest segments and the last one."""
 _COPY_OVERHEAD: Final = 48
-"""The extra bytes that compaction appends for each record, beyond the record's own size: 32 for the
-batch's deduplication entry, and the rest for the longer metadata of a copy.
+"""The extra bytes that compaction writes when it copies a record, beyond the record's own size: 32
+for the batch's deduplication entry, and the rest because a copy has longer metadata.
 """
 _LEAST_GAIN: Final = 64
 """On a full disk, compaction begins when it would free at least a 64th of a segment's size, which
 is 1 MiB by default.
 """
 _MAX_COPY_RATIO: Final = 16
-"""While compaction would free less than a whole segment's size, it processes at most this many
-bytes for each byte that it frees.
+"""Limits compaction that frees little space. Compaction may process at most this many bytes for
+each byte that it frees, unless it frees a whole segment's size.
 """
 
 
@@ -84,12 +84,15 @@ class ActiveSegment:
         """The offset up to which the kernel was asked to drop its cached copy."""
 
     def uncache(self) -> None:
-        """Drop the file from the kernel's cache, except the last page, which is still written."""
+        """Drop the file from the kernel's cache, except the last page, which is still growing."""
         self.uncached = self.end - self.end % mmap.PAGESIZE
         self._files.uncache(self.fd, self.uncached)
 
     def write(self, buffers: Sequence[Buffer], size: int) -> None:
-        """Append a group of records, `size` bytes. After an ``OSError``, call `cut` or stop."""
+        """Append a group of records that has `size` bytes.
+
+        After an ``OSError``, the caller must call `cut` or stop writing.
+        """
         write_all(self._files, self.fd, buffers, self.end)
         self._written = size
 
@@ -229,7 +232,7 @@ class Readers:
                 self._files.close(reader.fd)
 
     def forget(self, segment: int) -> None:
-        """Close a dropped segment, because its disk space is freed only then."""
+        """Close a deleted segment's file. Its disk space is not freed while the file is open."""
         with self._lock:
             self._discard(segment)
 
@@ -252,13 +255,14 @@ class Written(msgspec.Struct, frozen=True):
     overhead: int
     """The size of the headers and metadata of the records with a payload."""
     carried: int = 0
-    """The size of the records without a payload that compaction wrote, and would have to write
-    again.
+    """The size of the records without a payload that compaction wrote (deduplication entries, for
+    example). Compacting this segment would write such records again, so they are not counted as
+    space to gain.
     """
 
 
 class ClosedSegment(NamedTuple):
-    """What `SegmentUsage` knows of a segment that is not written any more, in bytes."""
+    """The sizes and record count of a segment that is no longer written."""
 
     segment: int
     size: int
@@ -278,7 +282,7 @@ class _Segment:
         self.overhead = 0  # headers and metadata of these records
         self.live_records = 0
         self.live_bytes = 0  # payloads only
-        self.carried = 0  # see `Written`; only what was written since the start
+        self.carried = 0  # bytes of compaction's records without a payload, since the start
 
     @property
     def live(self) -> int:
@@ -289,14 +293,15 @@ class _Segment:
 
     @property
     def gain(self) -> int:
-        """The bytes that compacting the segment frees; none if it holds only copies."""
+        """The bytes that compacting the segment would free; none if it has only copies."""
         return self.size - self.fixed - self.live - self.carried - self.records * _COPY_OVERHEAD
 
     def fits(self, available: int, *, begun: bool = False) -> bool:
         """Whether the needed records can be copied into `available` bytes, leaving some for acks.
 
-        Beginning a compaction needs a larger margin than continuing one (`begun`), because a paused
-        compaction leaves copies that have freed nothing yet.
+        Beginning a compaction needs a larger margin than continuing one (`begun`). That makes it
+        unlikely that a compaction has to pause halfway, when its copies take space but have not
+        freed any yet.
         """
         if not self.live_records:
             return True
@@ -318,23 +323,25 @@ class _Segment:
 class SegmentUsage:
     """Counts how much of each segment is still needed (live). May be called on any thread.
 
-    Records are live while their payload is not released; their headers and metadata count with the
-    payload. Acks and similar records are needed only as long as the records that they refer to.
-    Segment headers and snapshots count as neither live nor dead: every segment has them, so
-    dropping one frees no space in the end.
+    A record is live until its payload is released, and dead afterwards. Its header and metadata
+    count with the payload. Acks and similar records are needed only as long as the records that
+    they refer to. Segment headers and snapshots count as neither live nor dead: every segment has
+    them, so dropping a segment saves none of that space in the end.
     """
 
     def __init__(self, segment_size: int) -> None:
         self._lock = threading.Lock()
         self._capacity = segment_size - BLOCK_SIZE
         self.least_gain = segment_size // _LEAST_GAIN
-        """A disk with less free space than this counts as full."""
+        """The least number of bytes that a compaction on a full disk must free. A disk with less
+        free space than this also counts as full.
+        """
         self._segments: dict[int, _Segment] = {}
         self._all = _Segment()
         self._all.size = self._all.fixed = 0
         self._early: dict[int, tuple[int, int]] = {}
-        """The live records and bytes that `changed` has reported for segments that were not added
-        yet.
+        """The needed records and bytes of segments that `added` has not registered yet. `changed`
+        can report them earlier, during a start.
         """
 
     def added(self, segment: int) -> None:
@@ -345,7 +352,7 @@ class SegmentUsage:
             self._all.add(info, 1)
 
     def restored(self, known: ClosedSegment) -> None:
-        """Add a segment without reading it, from the description in a checkpoint's `Mark`."""
+        """Add a segment without reading it, from the sizes that a checkpoint has saved."""
         self.added(known.segment)
         with self._lock:
             for info in (self._segments[known.segment], self._all):
@@ -408,8 +415,8 @@ class SegmentUsage:
         space that copies of live records may take. If they fit, the segment is due when
 
         - more than half of the log is dead, and the dead part is as large as two segments. Without
-          that minimum, a log of records without payloads could be compacted endlessly: they are
-          needed for a while, and so are copied, but never count as live.
+          that minimum, a log could be compacted endlessly if its records have no payloads. Such
+          records are needed for a while, and so are copied, but they never count as live.
         - it is nearly all dead, and the log is larger than `available`: the disk may soon be full.
         - the disk is full (`urgent`), and compaction frees space, here or in a later segment.
         """
@@ -428,7 +435,7 @@ class SegmentUsage:
             return number if urgent and dead >= self.least_gain and self._frees_space() else None
 
     def _frees_space(self) -> bool:
-        """Whether it is worth compacting all segments from the oldest up to some later one."""
+        """Whether compacting the oldest segments, up to some later one, would free enough space."""
         gain = size = 0
         for info in self._segments.values():
             gain += info.gain
@@ -438,7 +445,7 @@ class SegmentUsage:
         return False
 
     def tail_due(self, *, available: int) -> bool:
-        """Whether the log's only segment should be closed early, to drop it on a full disk.
+        """Whether the log's only segment should be closed early, so that compaction can delete it.
 
         `available` is the space that the next segment and the copies may take.
         """

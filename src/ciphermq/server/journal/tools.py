@@ -91,8 +91,9 @@ def verify(
             progress(min(done, total), total)
     after = BoundsFile(files, directory)
     gaps += after.missing_at_start(listed, end)
-    # A running broker may have dropped all listed segments before we read them. The end of the log
-    # then looks missing, so skip that check.
+    # A running broker may have deleted all of the segments that we listed before we read them. The
+    # end of the log would then seem to be missing, so skip the check for a missing end in that
+    # case.
     overtaken = after.bounds is not None and bool(listed) and after.bounds.first > listed[0]
     if not (overtaken and after.bounds != before.bounds):
         lost = before.missing_at_end(listed, end)

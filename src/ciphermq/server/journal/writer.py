@@ -125,20 +125,23 @@ class JournalWriter:
         self.settled_bytes = 0
         """Bytes of all records that are durable or refused."""
         self.rotations = 0
-        """How many segments were begun."""
+        """How many segments the writer has begun."""
         self.refunded = 0
-        """The size of the records that were refused in the current segment, and so take no space in
-        it.
+        """The size of the records that were refused in the current segment because the disk was
+        full. They take no space in the segment.
         """
         self.short = False
-        """Whether records were refused, and the disk has had no space for them since."""
+        """Whether records were refused because the disk is full, and it still has no space for
+        them.
+        """
         self.free = 0
         """The disk's free bytes besides the reserved space: the last measurement, minus what was
         written since.
         """
         self.resumed = (0, 0)
-        """Two record numbers that `Journal.resume` sets: the last record whose refusal has been
-        reported to its sender, and the first record appended after that.
+        """Two record numbers, set by `Journal.resume` after a full disk has refused records. The
+        first is the last refused record whose sender has been told. The second is the first record
+        that was appended after the sender was told.
         """
         self.last = last
         """The last group of records on the disk. Other threads may read this at any time."""
@@ -163,7 +166,7 @@ class JournalWriter:
         self._held: Item | None = None
         self._last_refused = 0
         self._refused_size = 0  # the size of the largest record in the last refusal
-        self._full = False  # a write found the disk full since the last check
+        self._full = False  # whether a write has found the disk full since the last check
         self._next_check = 0.0
         self._next_remake = 0.0
 
@@ -178,7 +181,7 @@ class JournalWriter:
             pass
 
     def step(self) -> bool:
-        """Process the next item, with records that follow it; return False after a `Stop`."""
+        """Process the next command or group of records; return False after a `Stop`."""
         item, self._held = self._held, None
         if item is None:
             self.priority.waiting()
@@ -262,9 +265,10 @@ class JournalWriter:
             return
 
     def _uncache(self, tail: ActiveSegment) -> None:
-        """Drop written data from the kernel's cache, as long as consumers are served from memory.
+        """Drop written data from the kernel's cache, if consumers don't need to read it.
 
-        The next write then uses the same memory, which is still in the processor's cache. That
+        They don't while all needed payloads fit into the broker's own cache. The kernel then reuses
+        the same memory for the next write, and that memory is still in the processor's cache. That
         saves a third of the CPU time of writing.
         """
         if self._usage.totals()[2] <= limits.RECENT_PAYLOAD_CACHE:
@@ -301,8 +305,9 @@ class JournalWriter:
         written = Written(size, snapshot, payloads, payload_bytes, overhead, carried - snapshot)
         self.free -= size
         self._usage.wrote(tail.header.segment, written)
-        # `append` counted a group header for each record, but the group has only one. Add the
-        # difference, so that the two counts match.
+        # `Journal.append` can't know how records will be grouped, so its count of pending bytes
+        # includes a group header for each record. The group really has only one header. Add the
+        # others here, so that the pending bytes return to zero.
         self.settled_bytes += size + (len(group) - 1) * GROUP_SIZE
 
     def _rotate(self) -> None:
@@ -362,8 +367,9 @@ class JournalWriter:
         try:
             self._reserve.retry(lambda: self._bounds_file.write(bounds), FILE_SIZE)
         except OSError as error:
-            # A log from an older version has no bounds file yet, and a full disk may have no space
-            # for one. Carry on without it, because clients must be able to empty the queues.
+            # A log from an older version has no file ``bounds`` yet, and a full disk may have no
+            # space to create it. Carry on without the file, because clients must be able to empty
+            # the queues.
             if error.errno not in NO_SPACE or self._bounds_file.bounds is not None:
                 raise
         self._bounds = bounds
@@ -379,8 +385,8 @@ class JournalWriter:
                 self._files.stamp(path := segment_path(self._directory, oldest))
             except FileNotFoundError:
                 raise _deleted(path) from None
-        # If the reserved disk space can't be allocated in full, nothing is free, whatever the file
-        # system reports.
+        # The journal keeps some disk space in reserve. If that can't be allocated in full, count
+        # the disk as having no free space, whatever the file system reports.
         self.free = self._files.free(self._directory) if self._reserve.remake() else 0
         if self.free >= self._usage.least_gain + self._refused_size:
             self.short = False
@@ -441,15 +447,16 @@ class JournalWriter:
     def _takes_payloads(self, group: list[JournalEntry]) -> bool:
         """Whether the records with payloads in `group` may be written.
 
-        That requires a complete reserve, and that no record of `group` can overtake a refused one.
-        Overtaking is a risk, because space may be free again before the refused record's sender
-        learns of the refusal.
+        The reserved disk space must be complete. Also, no record of `group` may overtake a record
+        that was refused because the disk was full. That could happen if space becomes free before
+        the refused record's sender has learnt of the refusal.
         """
         told, since = self.resumed
         if self._last_refused > told:
             return False
-        # Records that were appended before `Journal.resume` could overtake a refused one. Records
-        # that are never refused, such as deferred acks, don't count.
+        # A record that was appended before `Journal.resume` was called could overtake a refused
+        # record, so it is refused too. Records that are never refused, such as deferred acks, don't
+        # count.
         if group[0].lsn < since and any(
             each.lsn < since and each.payload is not None and not each.essential for each in group
         ):
@@ -464,7 +471,10 @@ class JournalWriter:
         return not self._full
 
     def record_closed(self) -> None:
-        """Record the log's exact end after the thread has ended, so that any loss is noticed."""
+        """Record the log's exact end, so that the next start notices if any of it is lost.
+
+        Call this after the writer thread has ended.
+        """
         if self.failure is None:
             # If this fails, the file ``bounds`` keeps its former content, as after a crash.
             with contextlib.suppress(OSError):

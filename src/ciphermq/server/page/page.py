@@ -30,9 +30,10 @@ _RATES: Final = {
 }
 _LENGTHS: Final = {"all": "messages", "unacked": "messages_unacked", "delayed": "messages_delayed"}
 _LOW_DISK: Final = 0.1
-"""The page warns if less than this fraction of the disk is free, as the alert rules do."""
+"""The page warns if less than this fraction of the disk is free, as the Prometheus alert rules do.
+"""
 _ABANDONED_AFTER_MS: Final = 15 * 60 * 1000
-"""How long messages may wait before the page warns, as the alert rules do."""
+"""How long messages may wait in a queue before the page warns, as the Prometheus alert rules do."""
 _MAX_NAMED: Final = 5
 
 

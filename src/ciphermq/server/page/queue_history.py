@@ -15,10 +15,12 @@ from ciphermq.server.engine.interface import Engine
 from ciphermq.server.page.scanning import slices
 
 MAX_QUEUES: Final = 10_000
-"""Maximum queues that are always sampled. Sampling that many takes about 1 % of a core."""
+"""Maximum queues whose lengths are always sampled for the web page's charts. Sampling that many
+takes about 1 % of a core.
+"""
 
 MAX_OPENED: Final = 100
-"""Maximum further queues that are sampled because somebody has opened their page.
+"""Maximum further queues that are sampled for the charts because somebody has opened their page.
 
 The most recently opened ones are retained.
 """
@@ -36,20 +38,22 @@ COLUMNS: Final = (
     "given",
     "acked",
 )
-"""The fields of `QueueInfo` that a sample contains, after its step number."""
+"""The fields of `QueueInfo` that each sample contains. They follow the sample's first value, which
+numbers the sampling interval (the step).
+"""
 
 _WIDTH: Final = 1 + len(COLUMNS)
 
 
 class QueueHistory:
-    """The samples of one engine's queues, taken in steps of equal length."""
+    """The recent lengths and totals of an engine's queues, sampled at equal intervals (steps)."""
 
     def __init__(self, engine: Engine, step: float) -> None:
         """Create the history. `step` is the number of seconds between two calls of `sample`."""
         self._engine = engine
         self._seconds = step
         self._step = 0
-        """The number of the last complete step."""
+        """The number of the last sampling round that was completed."""
         self._samples: dict[str, array[int]] = {}
         self._opened: dict[str, None] = {}
         self._busy = 0
@@ -111,7 +115,7 @@ class QueueHistory:
 
 
 def _trim(samples: array[int], first_step: int, max_samples: int) -> None:
-    """Drop the samples beyond `max_samples`, and those too old to matter at `first_step`."""
+    """Drop the oldest samples beyond `max_samples`, and those superseded by `first_step`."""
     at = max(0, len(samples) - max_samples * _WIDTH)
     while at + _WIDTH < len(samples) and samples[at + _WIDTH] <= first_step:
         at += _WIDTH

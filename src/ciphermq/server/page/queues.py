@@ -122,8 +122,8 @@ class QueueViews:
         state = self._engine.queue_state(info.spec.name)
         if state is None:
             return ""
-        # If the engine gives no reason, or only delayed messages, that doesn't explain an old
-        # message. So check whether the consumers are slow.
+        # The engine may give no reason, or mention only delayed messages. Neither explains why a
+        # message is old, so check whether the consumers are slow to ack.
         if state.held_up_by in ("", DELAYED) and (info.consumers or info.messages_unacked):
             since_ms = self._oldest_ms(info)
             if since_ms is not None and since_ms < self._context.now_ms() - _SLOW_AFTER_MS:

@@ -25,8 +25,9 @@ from ciphermq.server.catalog.interface import Catalog
 
 _PAGE: Final = 100
 _REWRITE_MS: Final = 600_000
-"""A stored renewal request is replaced only by a request that was made this much later. That limits
-writes: each one is synced, and a certificate's holder may have many processes that all ask.
+"""A stored renewal request is replaced only by a request that was made at least this many
+milliseconds later. That limits the writes to the catalog: each write is synced, and a client may
+have many processes that all ask for the same renewal.
 """
 _MAX_REFUSAL: Final = 500
 
@@ -102,7 +103,10 @@ class RenewalDesk:
     # --- for the CA -----------------------------------------------------------------------------
 
     async def waiting(self, after: str) -> RenewalPage:
-        """Return a page of valid requests and stored answers, of the holders after `after`."""
+        """Return one page of the valid renewal requests and the CA's stored answers.
+
+        The page begins with the first certificate holder whose name sorts after `after`.
+        """
         rows, found = await self._catalog.renewals.rows(after, _PAGE), []
         for row in rows:
             with suppress(CertificateError):
@@ -113,7 +117,10 @@ class RenewalDesk:
         return RenewalPage(tuple(found), rows[-1].holder if len(rows) == _PAGE else "", answers)
 
     async def answer(self, holder: str, certificates: bytes, refusal: str) -> None:
-        """Store the CA's answer or refusal. Raises `BadRequest` if it is not for `holder`."""
+        """Store the CA's renewed certificates for a client or server, or the CA's refusal.
+
+        Raises `BadRequest` if the certificates are invalid, or are not for `holder`.
+        """
         if not certificates:
             row, refusal = await self._catalog.renewals.get(holder), refusal[:_MAX_REFUSAL]
             if row.request and row.refusal != refusal and refusal.isprintable():

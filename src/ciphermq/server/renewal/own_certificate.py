@@ -117,8 +117,8 @@ class OwnCertificate:
         """
         path = self._files.cert_path
         with suppress(OSError):  # the file may be on a read-only mount
-            # Read the file again. It may not contain the certificate in use, which can come from
-            # the spare file.
+            # Read the certificate in `cert_path` again. It may differ from the certificate in use,
+            # which can come from the fallback file `spare`.
             stored = first_certificate(certificate_file.in_use(path, self._now_ms()))
             is_own = renewal_request.holder_of(stored) == renewal_request.holder_of(new)
             # Don't overwrite a symlink, or a file that was replaced in the meantime: someone else

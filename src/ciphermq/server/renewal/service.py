@@ -78,8 +78,9 @@ class RenewalService:
         elif connection.protocol is None:
             connection.abort(why)  # a 1.x client can't renew
         else:
-            # The CA's command has a short-lived certificate for each run. Once that has expired, it
-            # gives no right to list requests.
+            # The CA's renewal command uses a short-lived certificate for each run. Once that
+            # certificate has expired, the peer loses the command's right to list and answer
+            # requests.
             ended = self.context.now_ms() >= dates.validity_ms(certificate)[1]
             RenewalSession(self, connection, client, why, is_agent=is_agent and not ended)
 
@@ -164,7 +165,9 @@ class RenewalSession:
     async def _result(self, frame: Request) -> Any:
         desk, own = self._context.renewals, self._service.own
         if isinstance(frame, frames.RenewalList):
-            await own.check()  # A CRL that has just arrived may have switched self-renewal on.
+            # A CRL that has just arrived may have switched the renewal of certificates on. So let
+            # this server store its own request before the CA gets the list.
+            await own.check()
             return await desk.waiting(frame.after)
         if isinstance(frame, frames.RenewalPut):
             await desk.answer(frame.holder, frame.certificates, frame.refusal)

@@ -34,7 +34,9 @@ _NEEDED: Final = {
     ("queue", "dead-letter"): (Action.DEAD_LETTER,),
     ("queue", "administer"): (Action.PURGE, Action.PEEK, Action.BIND, Action.DELETE),
 }
-"""For each action in a rule, the `Action` values that must be allowed on an existing object."""
+"""For each kind of object and each action that a rule can name, the `Action` values that must all
+be allowed if the object exists.
+"""
 
 
 async def check_access(context: ServerContext, client: str, frame: CheckAccess) -> dict[str, Any]:
@@ -56,7 +58,7 @@ async def check_access(context: ServerContext, client: str, frame: CheckAccess) 
 async def _decide(
     context: ServerContext, client: str, action: str, wanted: ObjectPattern
 ) -> Decision:
-    """Decide each `Action` that `action` needs; return the first refusal or first decision."""
+    """Check each `Action` that `action` needs; return the first refusal, or else the first."""
     try:
         needed, resource = await _actions_and_resource(context, client, action, wanted)
     except AccessRefused as error:
@@ -65,8 +67,8 @@ async def _decide(
     decision = next((each for each in decisions if not each.allowed), decisions[0])
     if not decision.rule:
         return decision
-    # The suggested rule must grant all needed actions. On an inbox, most of them require
-    # `administer`.
+    # The rule that we suggest must grant all of the needed actions. If the action that was asked
+    # about doesn't, as for most actions on an inbox, suggest `administer`.
     rights = [RIGHTS.get((each, resource.kind)) for each in needed]
     suffices = all(each and action in (each.grants or ()) for each in rights)
     rule = context.access.rule_for(client, action if suffices else "administer", resource)

@@ -49,7 +49,8 @@ async def key_get(context: ServerContext, client: str, frame: KeyGet) -> bytes:
     record = await context.keys.get(frame.client)
     context.keys.restored.check(frame.client, record, frame.revoked_ms)
     if frame.client == client and context.engine.queue(client) is None:
-        # On this error the client registers its record again, which creates a new inbox.
+        # The client's own inbox was deleted. This error makes the client register its key record
+        # again, which creates a new inbox.
         raise NotFound(f"the inbox of {client!r} was deleted: register its key again")
     return b"" if frame.known and sha256(record).digest() == frame.known else record
 
@@ -77,5 +78,8 @@ async def renewal_ask(context: ServerContext, client: str, frame: RenewalAsk) ->
 async def renewals_of_the_ca(
     context: ServerContext, client: str, frame: RenewalList | RenewalPut
 ) -> None:
-    """Refuse a request that only the CA's renewal command may send, in a `RenewalSession`."""
+    """Refuse a request that only the CA's renewal command may send.
+
+    That command gets a `RenewalSession`, so it never reaches this handler.
+    """
     context.access.require(client, Action.RENEW, Resource(ResourceKind.ALL_CERTIFICATES))

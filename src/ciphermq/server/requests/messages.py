@@ -45,7 +45,9 @@ async def peek(context: ServerContext, client: str, frame: Peek) -> list[Row]:
     if min(offset, skipped, pos) < 0 or offset > sys.maxsize:
         raise BadRequest(f"can't peek from {frame.start}: a number is out of range")
     found = await context.engine.peek(frame.queue, batches=frame.batches, offset=offset, pos=pos)
-    if found and found[0].pos != pos:  # the batch that the last request listed in part has left
+    # The previous request listed only a part of a batch, and that batch has left the queue since.
+    # So there are no parts to skip.
+    if found and found[0].pos != pos:
         skipped = 0
     return [
         _peeked(part) if frame.start is None else {**_peeked(part), "next": after}
@@ -54,7 +56,10 @@ async def peek(context: ServerContext, client: str, frame: Peek) -> list[Row]:
 
 
 def _parts(found: list[Peeked], offset: int, skipped: int) -> Iterator[tuple[Peeked, list[int]]]:
-    """Split batches by dead-letter reason; yield each part with the next part's `Peek.start`."""
+    """Split batches by dead-letter reason; yield each part with the cursor of the next part.
+
+    The cursor is the value of `Peek.start` with which a client continues the listing.
+    """
     for at, batch in enumerate(found, offset):
         parts = _by_reason(batch)
         next_batch = [at + 1, 0, batch.pos + 1 if batch.pos else 0]
@@ -117,8 +122,8 @@ def _require_redrive(context: ServerContext, client: str, queue: str) -> Redrive
 
 async def read_dead(context: ServerContext, client: str, frame: DeadRead) -> Row:
     """Return the sealed batch that contains a dead letter, without removing it."""
-    # This needs the right to consume. The right to peek only shows headers, and has never included
-    # the ciphertext.
+    # Reading a dead letter needs the right to consume. The right to peek is not enough, because it
+    # only covers headers, and not the ciphertext.
     context.access.require(client, Action.CONSUME, context.queue(frame.queue))
     broker_id = _broker_id(frame)
     found, sealed = await context.engine.read_dead(frame.queue, broker_id)

@@ -46,8 +46,8 @@ async def trace(context: ServerContext, client: str, frame: Trace) -> Row | None
     row: Row | None
     if frame.message_id and v1_format.is_message_id(frame.message_id):
         try:
-            # Don't use `context.v1`, which is None once 1.x is disabled: its traces must stay
-            # readable.
+            # Load the extension here, because `context.v1` is None if 1.x is disabled. The traces
+            # of earlier 1.x messages must stay readable even then.
             v1 = PROTOCOLS.get("v1", needed_by="tracing a 1.x message", extension="v1")
         except NotInstalled as error:
             raise BadRequest(str(error)) from error

@@ -110,8 +110,9 @@ def _check_dead_letters(context: ServerContext, client: str, spec: QueueSpec) ->
         context.access.require(client, Action.PUBLISH, context.exchange(name))
         return
     if not spec.dead_letter_key:
-        # Without a fixed `dead_letter_key`, each dead letter's own routing key would select its
-        # queue, and senders choose that key.
+        # Without a fixed `dead_letter_key`, each dead letter's own routing key would select the
+        # queue that it goes to. Senders choose that key, so we couldn't check the right to that
+        # queue now.
         raise AccessRefused(
             f"queue {spec.name!r} can't have its dead letters go through the default exchange, "
             "which is closed here, without a dead_letter_key that names their queue"
@@ -128,10 +129,10 @@ _MEMBERS: Final = {
 def _spec(
     kind: type[Any], what: str, members: dict[str, Any], client: str, decided: frozenset[str]
 ) -> Any:
-    """Return the specification in a DECLARE.
+    """Convert the fields of a DECLARE frame to a `QueueSpec` or an `ExchangeSpec`.
 
-    An unknown field is an error here, unlike in frames, because a misspelt limit must not be
-    ignored.
+    Unknown fields in a frame are usually ignored, but here they are an error, because a misspelt
+    limit must not go unnoticed.
     """
     known = _MEMBERS[kind] - decided - {"declared", "paused"}
     unknown = sorted(set(members) - known)
@@ -226,8 +227,8 @@ async def delete(context: ServerContext, client: str, frame: Delete) -> int:
 
 async def bind(context: ServerContext, client: str, frame: Bind) -> None:
     """Bind a queue to an exchange."""
-    # The client needs rights to both: a binding adds messages to the queue, and shows its owner
-    # what goes through the exchange.
+    # The client needs rights to both the exchange and the queue. A binding adds messages to the
+    # queue, and shows the queue's owner what goes through the exchange.
     context.access.require(client, Action.BIND, context.exchange(frame.exchange))
     context.access.require(client, Action.BIND, context.queue(frame.queue))
     await context.engine.bind(Binding(frame.exchange, frame.queue, frame.routing_key))

@@ -204,7 +204,8 @@ class AccessSection(Section):
     @classmethod
     def _check_brackets(cls, rules: object) -> object:
         if isinstance(rules, dict):
-            # A ValueError, because pydantic doesn't catch a TypeError.
+            # Raise ValueError and not TypeError, because pydantic doesn't turn a TypeError into a
+            # validation error.
             message = "rules are a list: write [[access.rules]], with two brackets"
             raise ValueError(message)  # noqa: TRY004
         return rules

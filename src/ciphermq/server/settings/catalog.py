@@ -100,8 +100,9 @@ class DatabaseSection(Section):
         A malformed host is passed on unchanged, and fails to connect.
         """
         if self.host.startswith("/") or "@" in self.host or "=" in self.host:
-            # This is a directory, a URL or a connection string. Don't split it, because pieces of a
-            # password in it could then appear in messages.
+            # The value is a socket's directory, or (by mistake) a URL or a connection string. Don't
+            # split it into hosts, because pieces of a password in it could then appear in error
+            # messages.
             return (Address(self.host, self.port),)
         # An environment variable may contain a TOML list, as it would be written in the file.
         text = re.sub(r"""^\s*\[\s*["']|["']\s*,?\s*\]\s*$""", "", self.host)

@@ -14,7 +14,7 @@ from ciphermq.server.settings.server import ServerSettings
 from ciphermq.server.settings.values import is_loopback
 
 _LIBPQ_VARIABLES: Final = ("PGSSLMODE", "PGSSLROOTCERT", "PGREQUIRESSL")
-"""Variables that make other PostgreSQL clients use TLS.
+"""Environment variables that make other PostgreSQL clients use TLS.
 
 The server passes its own TLS settings to the driver, so these change nothing.
 """

@@ -41,7 +41,8 @@ def ineffective_settings(settings: ServerSettings, environment: Mapping[str, str
         yield from _unused("audit", settings.audit, "audit.enabled is false", but="enabled")
     if settings.token is not None and settings.storage.at_rest_key_path is None:
         yield "[token] has no effect: it unwraps storage.at_rest_key_path, which is empty"
-    # Skip these checks for a file of 1.x, which must name every log file and implies tls_1_2.
+    # Skip these checks for a configuration file of CipherMQ 1.x. Such a file must name every log
+    # file, and implies `one_x.tls_1_2`, so the warnings would be false alarms.
     if settings.server.connection_type is None:
         yield from _logging(settings.logging)
         if not settings.one_x.enabled:
@@ -52,7 +53,8 @@ def ineffective_settings(settings: ServerSettings, environment: Mapping[str, str
 def empty_values(values: Mapping[str, Any], environment: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each empty value that has no documented meaning.
 
-    A template leaves an empty value where a variable is missing. `values` is the parsed file.
+    Such a value often comes from a template in which a variable was missing. `values` is the parsed
+    file.
     """
     variables = {name.upper(): value for name, value in environment.items()}
     for name, section in sections().items():
@@ -137,8 +139,9 @@ def _listeners(settings: ServerSettings) -> Iterator[str]:
 
 def _engine(engine: EngineSection, *, has_database: bool) -> Iterator[str]:
     if engine.kind == "embedded":
-        # After a move back from RabbitMQ, its settings stay in the file, so that messages left
-        # there are found. Don't warn in that case.
+        # After the queues have moved back from RabbitMQ, the RabbitMQ settings stay in the file, so
+        # that the server can find messages that were left there. Don't warn about the settings in
+        # that case.
         if not (has_database and "kind" in engine.model_fields_set):
             why = 'the queues are in the journal; for RabbitMQ set engine.kind = "rabbitmq"'
             yield from _unused("engine", engine, why)

@@ -40,11 +40,13 @@ _CREATES_ITS_FILES: Final = "logging"
 """The section whose files need not exist, because the server creates them."""
 
 V1_MARK: Final = "connection_type"
-"""The key that only a file of 1.x contains: in ``[server]``, or outside any section up to 1.2."""
+"""The key by which a configuration file of CipherMQ 1.x is recognised. It is in ``[server]``, or
+outside any section in versions up to 1.2.
+"""
 
 SettingsConverter = Callable[[dict[str, Any]], tuple[str, ...]]
-"""A function that converts a parsed file in place, and returns a sentence for each setting that it
-has left out.
+"""A function that converts a parsed configuration of another format, such as 1.x's, in place. It
+returns a warning for each setting that it has left out.
 """
 
 CONVERTERS: Final = Seam[SettingsConverter]("settings")
@@ -100,8 +102,8 @@ def _convert_v1_file(values: dict[str, Any], path: Path) -> tuple[str, ...]:
 def _check_commands(values: dict[str, Any], path: Path, text: str) -> None:
     """Refuse ``*_command`` settings in a file that other users can change.
 
-    The commands run as the current user. That may be root, using the file of a broker that an
-    attacker has broken into.
+    The commands run as the current user. That may be root, for example in a maintenance command,
+    while the file belongs to a broker that an attacker has broken into.
     """
     commands = [
         f"{name}.{key}"
@@ -118,8 +120,8 @@ def _check_commands(values: dict[str, Any], path: Path, text: str) -> None:
         trusted = (
             found.st_uid in (0, os.geteuid())
             and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-            # Check that this is the text we parsed. The directory's owner could have swapped in a
-            # file that root owns after the first read.
+            # Check that this file still has the text that we parsed. After our first read, the
+            # directory's owner could have replaced the file with one that root owns.
             and textfile.decode(textfile.read_config(file)) == text
         )
     if not trusted:

@@ -394,8 +394,8 @@ class ServerSettings(BaseSettings):
     def makes_at_rest_key(self) -> bool:
         """Whether the server creates its at-rest key if that is missing.
 
-        The server does so for a file of 1.x without an ``aes_key``: such a file must work
-        unchanged, and `ciphermq init` has not made a key for it.
+        The server does so for a configuration of CipherMQ 1.x without an ``aes_key``. Such a file
+        must work unchanged, and `ciphermq init` has not made a key for it.
         """
         return self.server.connection_type is not None and self.encryption is None
 

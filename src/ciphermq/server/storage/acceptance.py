@@ -42,10 +42,11 @@ def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
 
 
 def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
-    """Accept the losses in `found`, so that the broker starts; describe each change.
+    """Accept the losses in `found`, so that the broker starts; return a text for each change.
 
-    The marker file then names the journal and catalog that are left. A catalog that can't be read
-    or decrypted is moved into a directory of its own. The call can be repeated after a crash.
+    The marker file, which records the ids of the broker's journal and catalog, then names the parts
+    that are left. A catalog that can't be read or decrypted is moved into a directory of its own.
+    The call can be repeated after a crash.
     """
     parts, done = {loss.part for loss in found.losses}, []
     catalog = found.catalog.name if found.catalog else ""
@@ -53,7 +54,8 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
         done.append(f"the old catalog is in {_set_aside(storage.catalog)}")
         catalog = ""
     elif found.unchecked is not None or storage.settings is None:
-        # If the catalog could not be checked, keep expecting the one that the marker file names.
+        # The catalog could not be checked, or its configuration is unknown. So the marker file
+        # keeps naming the same catalog as before, unless we can see that it is gone.
         former = next((each.catalog for each in found.markers.values()), "")
         catalog = former if found.unchecked or former.startswith(POSTGRES) else catalog
     key = storage.settings.storage.at_rest_key_path if storage.settings else None
@@ -108,8 +110,8 @@ def start_empty(storage: BrokerStorage) -> NameList:
     _check_stopped(storage)
     copies = modification_times(outer_paths(storage.settings, storage.config))
     marker = Marker(directory=str(storage.directory), accepted=True, copies=copies)
-    # Write the list of reserved names first, because the broker can start as soon as the marker
-    # file is written.
+    # Write the list of names that stay reserved for their former owners before the marker file. The
+    # broker can start as soon as the marker file is written, and it needs that list.
     names = _begin_recovery(storage)
     write_marker(storage.directory / INNER, marker)
     return names

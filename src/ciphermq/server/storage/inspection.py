@@ -1,7 +1,7 @@
 """Finds the parts of a broker's state that are missing, or belong to another broker.
 
-Missing segments are found by the journal itself, when it is read. Checkpoints and pages are a
-cache, and large payloads are batches in the journal.
+The journal itself finds missing segments, when it is read. Checkpoints and page files need no
+check, because they are only a cache. Nor do large payloads, because they are stored in the journal.
 """
 
 from __future__ import annotations
@@ -109,7 +109,9 @@ class Inspection(NamedTuple):
 
     losses: list[Loss]
     markers: dict[Path, Marker]
-    """The marker files, which name this broker's journal and catalog, by path."""
+    """The contents of the marker files by their paths. A marker file records the ids of this
+    broker's journal and catalog.
+    """
     catalog: CatalogIdentity | None
     """The catalog's identity, or None if there is no catalog or it could not be checked."""
     unchecked: CipherMQError | None
@@ -122,10 +124,11 @@ class Inspection(NamedTuple):
 
 
 async def inspect(storage: BrokerStorage, *, database: bool = True) -> Inspection:
-    """Compare a broker's journal and catalog with its marker files. Changes nothing.
+    """Compare a broker's journal and catalog with the ids that its marker files record.
 
     Args:
-        storage: Without a configuration, only what is in the data directory is compared.
+        storage: The data directory, in which nothing is changed. Without a configuration, only what
+            is in that directory is compared.
         database: Whether a catalog in PostgreSQL is checked.
 
     Raises:
@@ -161,7 +164,10 @@ async def inspect(storage: BrokerStorage, *, database: bool = True) -> Inspectio
 
 
 def _markers(storage: BrokerStorage, losses: list[Loss]) -> dict[Path, Marker]:
-    """Return the marker files that apply, the data directory's first; add damage to `losses`."""
+    """Read the files that record the journal's and catalog's ids; add damaged ones to `losses`.
+
+    The data directory's own marker file comes first. Its copies are left out if it overrules them.
+    """
     paths = [storage.directory / INNER]
     if storage.settings is not None and storage.config is not None:
         paths += outer_paths(storage.settings, storage.config)
@@ -231,8 +237,8 @@ def _key_losses(settings: ServerSettings, catalog: CatalogIdentity | None) -> li
         new = catalog is None and settings.makes_at_rest_key
         return [] if new else [Loss(LostPart.KEY, path, "the at-rest key is missing")]
     # The key file may be malformed, or encrypted by a hardware token. Leave such a file to the
-    # server's start, which reports or opens it. We don't decrypt it here, because a token counts
-    # each wrong PIN.
+    # server's start, which reports or opens it. We don't decrypt it here, because a wrong PIN would
+    # then use up another of the token's few attempts.
     with contextlib.suppress(CatalogError):
         if catalog is not None and not AtRestKey.load(path).matches(catalog.key_check):
             reason = "the at-rest key is not the one this catalog was made with"

@@ -36,23 +36,24 @@ class Marker(msgspec.Struct, frozen=True):
 
     journal: str = ""
     catalog: str = ""
-    """See `ciphermq.server.catalog.identity`."""
+    """The catalog's unique name, see `ciphermq.server.catalog.identity`."""
     directory: str = ""
     """The path of the data directory, for people who read the file."""
     accepted: bool = False
     restoring: bool = False
     """Whether a restore into the data directory has begun and not ended."""
     copies: list[int] | None = None
-    """The modification times of the marker's copies outside the data directory, recorded by
-    `start-empty`. Every start of a broker changes those times.
+    """The modification times of this marker file's copies outside the data directory.
 
-    If the times differ now, a broker has since run with its real volume, whose mount hid this
-    marker. This marker then no longer overrules the copies.
+    `start-empty` records them, and every start of a broker changes them. `start-empty` may have
+    been run by mistake while the data volume was not mounted. If the times differ now, a broker has
+    since run with the real volume, which hid this marker. This marker then no longer overrules the
+    copies.
     """
     loss: str = ""
-    """A random id for the last restore or repair. It is part of the store id that the broker tells
-    its clients, so senders learn from the change that the broker may have lost messages. Only the
-    marker in the data directory has this field.
+    """A random id that changes with each restore or repair. It becomes part of the id by which
+    clients recognise the broker's stored data (the store id). So senders learn from the change that
+    the broker may have lost messages. Only the marker in the data directory has this field.
     """
 
     def overrules(self, paths: list[Path]) -> bool:
@@ -61,12 +62,12 @@ class Marker(msgspec.Struct, frozen=True):
 
 
 def new_loss_id() -> str:
-    """Return a value for `Marker.loss`. Two restores of one backup must get different ones."""
+    """Return a random id for a restore or repair. Two restores of one backup get different ids."""
     return os.urandom(8).hex()
 
 
 def last_loss(directory: Path) -> str:
-    """Return the `Marker.loss` of a data directory, or an empty string if it has none."""
+    """Return the id of a data directory's last restore or repair, or an empty string."""
     with contextlib.suppress(JournalDamaged):  # `inspect` reports a damaged marker
         if (marker := read_marker(directory / INNER)) is not None:
             return marker.loss
@@ -117,13 +118,15 @@ def journal_id(directory: Path) -> str:
 
 
 def outer_paths(settings: ServerSettings, config: Path) -> list[Path]:
-    """Return where the marker's copy outside the data directory may be, the best place first.
+    """Return the possible paths of the marker file's copy outside the data directory.
 
-    The places are beside the configuration, with the logs, or in the user's directory for state.
+    The best place comes first. The places are beside the configuration, with the logs, and in the
+    user's directory for state.
     """
     data, home = _normalised(settings.storage.directory), _normalised(config.parent)
-    # The copy beside the configuration is named by the relative path if possible, so that it is
-    # still found after the whole deployment has moved.
+    # The copy's file name is a hash of the data directory's path. For the copy beside the
+    # configuration, hash the relative path if possible, so that the copy is still found after the
+    # whole deployment has moved.
     beside = home / _outer_name(data.relative_to(home) if data.is_relative_to(home) else data)
     others = filter(None, (settings.logging.directory, _state_home()))
     outside = [place for place in others if not _normalised(place).is_relative_to(data)]
@@ -149,15 +152,17 @@ def _state_home() -> Path | None:
 
 
 def record(settings: ServerSettings, config: Path, catalog: str) -> None:
-    """Write the marker files that name a broker's journal and `catalog`, open or just closed.
+    """Record the ids of a broker's journal and `catalog` in its marker files.
 
-    Never fails: a broker with a full disk or a read-only configuration must still serve.
+    The journal and the catalog must be open, or just closed. This never fails, because a broker
+    with a full disk or a read-only configuration must still serve.
     """
     storage = settings.storage
     inner = storage.directory / INNER
     try:
         # A server of a cluster keeps nothing in its journal, and is allowed to lose its data
-        # directory. So its marker names no journal, unless segments are left.
+        # directory. So its marker file records no journal id, unless the journal still has segment
+        # files.
         used = settings.engine.kind == "embedded" or any(
             storage.journal_directory.glob("segment-*")
         )
@@ -173,9 +178,10 @@ def record(settings: ServerSettings, config: Path, catalog: str) -> None:
 
 
 def _warn_of_one_volume(copy: Path, inner: Path, beside_config: Path) -> None:
-    """Warn if the marker's copy is on the data's volume, and the configuration isn't.
+    """Warn if the marker file's copy is on the data volume, but the configuration isn't.
 
-    The broker could then start without that volume, and the copy would be missing too.
+    The copy exists to reveal that the data volume is not mounted. In this layout the broker could
+    start without the volume, and the copy would be missing too.
     """
     elsewhere = {Path("/").stat().st_dev, beside_config.parent.stat().st_dev}
     if copy.stat().st_dev == inner.stat().st_dev not in elsewhere:

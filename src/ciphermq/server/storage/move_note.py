@@ -40,7 +40,7 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     target: EngineKind
     step: MoveStep = MoveStep.ASKED
     moved: int = 0
-    """Messages that have moved. Some count twice after a crash."""
+    """How many messages have moved. After a crash, some may be counted twice."""
     left: int = 0
     """Messages that are still to move, `delayed` ones included. In a move to the journal this
     counts batches, because RabbitMQ can't count the messages inside them.
@@ -50,14 +50,16 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     kept: dict[str, int] = {}
     """Messages that the new engine can't take, by queue: they stay where they are."""
     roomy: list[str] = []
-    """Partly moved queues that have capacity for all of their remaining messages."""
+    """The queues that are partly moved, and for whose remaining messages the new engine has
+    capacity.
+    """
     reason: str = ""
     """Why the move was refused or interrupted, or what it waits for."""
     interrupted: bool = False
     """Whether the move had begun, and the server has gone back to the former engine."""
     turns: MoveNote | None = None
-    """The move in the other direction that this move reverses. It resumes if this move can't
-    begin.
+    """If this move reverses an unfinished move in the other direction, that earlier move. The
+    earlier move resumes if this one can't begin.
     """
     not_turned: str = ""
     """Why the last request to reverse this move was refused."""
@@ -134,7 +136,7 @@ class MoveFile:
                 self.write(replace(found, turns=note))
 
     def asked(self) -> MoveNote | None:
-        """Return a move that no server has noticed, or None."""
+        """Return the requested move if no server has noticed it yet, or else None."""
         note = self.read()
         return note if note is not None and note.step is MoveStep.ASKED else None
 
@@ -172,15 +174,15 @@ class MoveFile:
         self.refuse(reason)
 
     def server_starts(self, kind: EngineKind) -> None:
-        """Correct what an earlier server recorded, as this one starts with the engine `kind`."""
+        """Update the recorded move for a server that is starting with the engine `kind`."""
         note = self.read()
-        # Leave a move alone that was only requested: the request may be newer than `kind`. The
-        # running server handles it.
+        # Ignore a move that is only requested. The request may have been made after `kind` was read
+        # from the configuration, and the server will handle it once it runs.
         if note is None or note.step not in {MoveStep.STOPPING, MoveStep.MOVING}:
             return
         if note.target != kind and not note.interrupted:
             self.abort(f'the server was started with engine.kind = "{kind}"')
-            note = self.read() or note  # this may now be the move that was to be reversed
+            note = self.read() or note  # after the abort, this may be the earlier, opposite move
         if note.target == kind and note.interrupted:
             self.update(replace(note, interrupted=False, reason=""))
 

@@ -1,9 +1,9 @@
 """The list of a broker's queues, exchanges and their owners, which outlasts its data directory.
 
-A broker keeps the list outside that directory, beside the copy of its marker file. When an operator
-accepts a loss of data, the list is copied into the data directory, as `RECOVERY`: that file tells
-the broker that it is recovering, and which names stay reserved until their owners declare them
-again (`ciphermq.server.lost_names`).
+A broker keeps the list outside its data directory, beside the copy of its marker file. When an
+operator accepts a loss of data, the list is copied into the data directory, as the file `RECOVERY`.
+That file tells the broker that it is recovering, and which names stay reserved until their owners
+declare them again (`ciphermq.server.lost_names`).
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ class NameList(msgspec.Struct, omit_defaults=True):
     """The names of inboxes, queues and exchanges, each mapped to its owner."""
 
     complete: bool = False
-    """False if the broker has had other names, which were lost with an earlier list."""
+    """Whether the list has all names. It may not if an earlier list was lost together with the
+    broker's data.
+    """
     inboxes: dict[str, str] = {}
     """The queues that are created when a client or a group registers its key record."""
     queues: dict[str, str] = {}
@@ -42,12 +44,15 @@ class NameList(msgspec.Struct, omit_defaults=True):
 
 
 def list_paths(settings: ServerSettings, config: Path) -> list[Path]:
-    """Return where the list of names may be, the best place first: beside the marker's copy."""
+    """Return the possible paths of the saved list of queues and exchanges, the best first."""
     return [path.with_suffix(".names") for path in outer_paths(settings, config)]
 
 
 def read_names(path: Path) -> NameList | None:
-    """Return the names in a file, or None if it is missing. A damaged list is incomplete."""
+    """Return the names in a file, or None if it is missing.
+
+    For a damaged file, the result is an empty list that is marked as incomplete.
+    """
     try:
         return msgspec.json.decode(path.read_bytes(), type=NameList)
     except (FileNotFoundError, NotADirectoryError):
@@ -73,7 +78,10 @@ def write_names(paths: Sequence[Path], names: NameList) -> None:
 
 
 def begin_recovery(directory: Path, lists: Sequence[Path]) -> NameList:
-    """Copy the newest of `lists` into a data directory as the names to reserve; return them."""
+    """Copy the newest saved list of queues and exchanges into a data directory; return it.
+
+    The broker then reserves these names for their former owners.
+    """
     existing = filter(os.path.exists, lists)  # unlike `Path.exists`, it never raises
     newest = max(existing, key=lambda path: path.stat().st_mtime_ns, default=None)
     names = (read_names(newest) if newest else None) or NameList()

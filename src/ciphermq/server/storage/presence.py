@@ -1,4 +1,4 @@
-"""Shows whether a server is running. `move_note` can't, because its file outlasts a crash.
+"""Shows whether a server is running, by a lock that ends with the server's process.
 
 A server holds a shared lock on its `storage.directory`, even while it restarts with another engine.
 The kernel releases the lock when the process exits.

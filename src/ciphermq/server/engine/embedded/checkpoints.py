@@ -34,16 +34,17 @@ _HEAD: Final = len(_MAGIC) + 4
 _NAME: Final = CHECKPOINT
 _NEW: Final = "checkpoint.tmp"
 _STOP_FRACTION: Final = 8
-"""A stopping broker makes a checkpoint if the journal has grown since the last one by at least an
-eighth of the usual interval between checkpoints. Replaying fewer records is as quick as making a
-checkpoint.
+"""A stopping broker makes a last checkpoint only if the records since the previous checkpoint are
+at least an eighth of the usual number between two checkpoints. For fewer records, a replay at the
+next start is as quick as making the checkpoint.
 """
 _START_FACTOR: Final = 16
 """If a start has replayed this many times the usual number of records between checkpoints, the
 broker makes a checkpoint before it serves clients. That adds a twentieth to the start's time.
 """
 _MAX_SPARSE_PAGES: Final = 32
-"""Maximum pages that each checkpoint moves out of nearly empty files. Moving them takes a few
+"""Waiting batches are stored on disk in pages, many to a file. Each checkpoint moves at most this
+many pages out of nearly empty files, so that those files can be deleted. Moving them takes a few
 milliseconds.
 """
 
@@ -57,7 +58,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
     state: SavedState
 
     def refs(self) -> list[PageRef]:
-        """Return all pages that the checkpoint names."""
+        """Return the locations of all pages on disk that the checkpoint refers to."""
         pages = [page.ref for _, pages in self.state.pages for page in pages]
         return pages + [slice_.ref for slice_ in self.state.seen]
 
@@ -67,7 +68,7 @@ _decode: Final = msgspec.msgpack.Decoder(Checkpoint).decode
 
 
 class CheckpointFile:
-    """The checkpoint file, which is in the same directory as the pages."""
+    """The checkpoint file, in the same directory as the pages of waiting batches."""
 
     def __init__(self, files: Files, pages: PageFiles) -> None:
         self._files = files
@@ -75,7 +76,7 @@ class CheckpointFile:
         self._directory = pages.directory
 
     def load(self) -> Checkpoint | str | None:
-        """Return the checkpoint if it and its pages are intact, or else a text that says why not.
+        """Return the checkpoint, or a text that says why it or its pages on disk are unusable.
 
         Returns None if there is no checkpoint.
         """
@@ -116,7 +117,7 @@ class CheckpointFile:
             write_all(files, fd, [_MAGIC, crc32(body).to_bytes(4, "big"), body], 0)
             files.sync(fd)
         except OSError:
-            files.unlink(directory / _NEW)  # a full disk needs the space
+            files.unlink(directory / _NEW)  # delete the partial file, because the disk may be full
             raise
         finally:
             files.close(fd)
@@ -124,7 +125,7 @@ class CheckpointFile:
         files.sync_directory(directory)
 
     def delete(self) -> None:
-        """Delete the checkpoint, because its pages are about to be deleted."""
+        """Delete the checkpoint, because the page files that it refers to will be deleted."""
         directory = self._directory
         if directory.name in self._files.names(directory.parent):
             for name in sorted({_NAME, _NEW} & set(self._files.names(directory))):
@@ -165,9 +166,9 @@ class Checkpointer:
     async def begin(self) -> None:
         """Make a checkpoint before serving clients, if the start had to replay many records.
 
-        After a long replay all pages of waiting batches are newly written, and syncing them later
-        would delay the first publishes for seconds. Also, if the broker is killed soon, the next
-        start need not replay all of that again.
+        A long replay writes all waiting batches to new pages on disk. The first checkpoint has to
+        sync these pages, which would delay publishes for seconds if it came later. Also, if the
+        broker is killed soon, the next start need not repeat the long replay.
         """
         if self._last_lsn() - self.since >= _START_FACTOR * self._every:
             await self._run()
@@ -176,8 +177,9 @@ class Checkpointer:
         """Begin a checkpoint if enough was written since the last one."""
         if self._task is not None or self._stopped:
             return
-        # Saving a batch that is in memory costs about as much as replaying a record. So wait until
-        # there are at least as many new records as such batches.
+        # A checkpoint saves each batch that is in memory, and saving a batch costs about as much as
+        # replaying a record. So a checkpoint pays only when there are at least as many new records
+        # as batches in memory.
         if self._last_lsn() - self.since >= max(self._every, len(self._broker.state.batches)):
             self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -214,7 +216,8 @@ class Checkpointer:
         try:
             await self._synced()
             if (last := self._journal.last_group) is None or last.lsn < lsn:
-                # The disk was full, and the last records were undone.
+                # The disk was full and refused the last records, so the state to be saved never
+                # reached the journal.
                 self.since = lsn
                 return
             for _ in collector.steps():

@@ -5,8 +5,9 @@ durable, so that publishes and deliveries go on meanwhile and get their share of
 that is acked during its copying is either not copied, or its ack comes after the copy in the log,
 where a replay finds it.
 
-On a full disk the copies use the journal's reserve of disk space. Compaction pauses whenever they
-would use up the reserve, because the broker would then stop, and nobody could consume or purge.
+On a full disk the copies use the journal's reserve of disk space. Compaction pauses whenever the
+copies would use up the reserve, because the broker would then stop, and nobody could consume or
+purge.
 
 Waiting batches that have left memory for pages on disk are copied one page at a time, and then go
 into a new page.
@@ -55,7 +56,7 @@ class Segments:
         self._starts.append(lsn)
 
     def end_of_oldest(self, last_lsn: int) -> int:
-        """Return a record number above all those in the oldest segment; at most `last_lsn` + 1."""
+        """Return a record number that is higher than all those in the oldest segment."""
         return self._starts[1] if len(self._starts) > 1 else last_lsn + 1
 
     def dropped_oldest(self, segment: int) -> None:
@@ -68,7 +69,7 @@ class Segments:
         self._live[location.segment] += 1
 
     def changed(self, segment: int, batches: int, size: int) -> None:
-        """Add `batches` and `size`, which may be negative, to the needed batches in a segment."""
+        """Change a segment's count of needed batches and bytes. Both numbers may be negative."""
         self._live[segment] += batches
         self._journal.count_live(segment, batches, size)
 
@@ -99,9 +100,10 @@ class Segments:
 
         `paged` is the number of the segment's other batches, which are in pages on disk.
 
-        The result includes the batches that have their bytes in the segment, and damaged ones whose
-        last record is before `end`. Batches are in the order of the log, where the oldest segment
-        comes first, so the search is short.
+        The result includes the batches that have their bytes in the segment. It also includes
+        batches whose bytes were lost to damage, if their last record is before the record number
+        `end`. `batches` is in the order of the log, where the oldest segment comes first, so the
+        search is short.
         """
         found = [seq for seq, lsn in self._lost.items() if lsn < end]
         left = self._live[segment] - paged + len(found)
@@ -155,8 +157,8 @@ class Compactor:
         journal.rotate_if_due()
         segment = journal.oldest_due()
         if segment is not None and journal.full:
-            # The disk is full. If the deduplication entries that would have to be copied don't fit,
-            # wait until they have expired.
+            # Deleting the segment means copying its deduplication entries first. If they don't fit
+            # on the full disk, wait until they have expired.
             end = self._segments.end_of_oldest(self._last_lsn())
             recent = sum(slice_.count for slice_ in self._broker.state.dedup.before(end))
             if recent * _DEDUP_BYTES > journal.available:
@@ -179,7 +181,8 @@ class Compactor:
             self._stopped = True
             _log.error("compaction stopped", error=str(error))
         except Exception:
-            # From here on the log only grows, but its messages are safe and are still delivered.
+            # Without compaction the log only grows, but its messages are safe and are still
+            # delivered.
             self._stopped = True
             _log.exception("compaction was stopped by an internal error")
             raise
@@ -202,10 +205,11 @@ class Compactor:
         _log.debug("dropped a segment", segment=segment)
 
     async def _copy_some(self, segment: int, end: int) -> bool:
-        """Copy all batches of a segment that are in memory, or those of one page.
+        """Copy some of a segment's needed batches; return False if none is left.
 
-        Returns whether there were any. The caller repeats until there are none, because a page may
-        have been read into memory in the meantime.
+        This copies all such batches that are in memory or, if there are none, those of one page on
+        disk. The caller repeats until none is left, because a page may have been read into memory
+        in the meantime.
         """
         state = self._broker.state
         paged, page = (0, None) if state.pager is None else state.pager.in_segment(segment)

@@ -39,7 +39,7 @@ class DiskSpaceLog:
             )
 
     def stored(self) -> None:
-        """Note that a batch was stored, or would fit, while the disk was `short` of space."""
+        """Note that a batch was stored, or would fit, after the disk was reported as full."""
         if self._timer is None:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(_STEADY, self._log_recovery)

@@ -55,9 +55,9 @@ class DurabilityWaiters:
             future.set_result(result)
         else:
             waiting = self._waiting
-            # Keep the deque sorted. Waiters normally arrive in the order of their records, but a
-            # duplicate publish waits for an older record. So make it wait as long as the last
-            # waiter.
+            # Keep the deque sorted by record number. Waiters normally arrive in that order, but a
+            # duplicate publish waits for the older record of its original. So let such a waiter
+            # wait for the same record as the last waiter.
             if waiting and waiting[-1].lsn > lsn:
                 lsn = waiting[-1].lsn
             waiting.append(Waiter(lsn, seq, future, result))
@@ -70,7 +70,8 @@ class DurabilityWaiters:
         """
         self.durable = max(self.durable, last)
         if self._refused:
-            # Count refused records as durable, so that later waiters don't wait for them for ever.
+            # Records that a full disk has refused will never be written. Count them as durable, or
+            # later waiters would wait for them for ever.
             while self.durable + 1 in self._refused:
                 self.durable += 1
             self._refused = {lsn for lsn in self._refused if lsn > self.durable}

@@ -110,7 +110,8 @@ class EmbeddedEngine:
     ) -> None:
         """Create the engine without starting it.
 
-        If `clock` is a plain function, it serves as all three sources of a `BrokerClock`.
+        `clock` may be a plain function that returns ms. It then serves as the monotonic clock, the
+        system's clock and the event loop's clock alike.
         """
         self._options = options or EmbeddedOptions()
         self.clock = BrokerClock(clock, clock, clock) if callable(clock) else clock or BrokerClock()
@@ -229,8 +230,8 @@ class EmbeddedEngine:
     def _after_group(self, more: bool) -> None:
         """Resume publishers, and start compaction, checkpoints and deliveries as needed.
 
-        Called after each group of records that the journal has written together. `more` is false if
-        the group contained only batches and their copies.
+        This is called after the journal has written a group of records. `more` is false if the
+        group contained only batches and their copies, which give compaction nothing to do.
         """
         if self._low_water:
             pending = self.pending_bytes
@@ -239,7 +240,7 @@ class EmbeddedEngine:
             for callback in ready:
                 callback()
         if self._running:
-            if more:  # new batches alone leave nothing to compact
+            if more:  # new batches alone make no space worth compacting
                 self._compactor.consider()
             if self._store.last_lsn - self._checkpointer.since >= self._options.checkpoint:
                 self._checkpointer.consider()
@@ -347,7 +348,7 @@ class EmbeddedEngine:
         return self._broker.topology.queues()
 
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """Return an empty list, because `queues` already includes the queues of chunks."""
+        """Return an empty list, because `queues` already lists large payloads' chunk queues."""
         return []
 
     def exchange(self, name: str) -> ExchangeSpec | None:
@@ -375,7 +376,7 @@ class EmbeddedEngine:
         return self._publish_now(publish)
 
     async def _publish_later(self, publish: PublishRequest) -> Published:
-        """Publish after all older messages that are to come from another engine."""
+        """Publish once the queues' older messages have arrived from another engine."""
         queues = self._broker.targets(publish.header)
         await self.arrivals.wait(publish.client, [queue.spec.name for queue in queues])
         return await self._publish_now(publish)
@@ -397,8 +398,9 @@ class EmbeddedEngine:
         else:
             self._published += 1
             payload = parse_queue(header.routing_key)
-            # Of a large payload, cache only the first chunks. The others are read much later, and
-            # would evict batches that are read at once.
+            # If the batch is a chunk of a large payload, cache it only if it is one of the first.
+            # The chunks of a longer payload are read much later, and would evict batches that are
+            # read at once.
             if payload is None or _is_early(payload[1], header.batch_id):
                 self._payloads.keep(seq, sealed)
         stored = store.waiters.wait(self._loop, lsn, seq=seq, result=Published(duplicate, queues))
@@ -454,7 +456,7 @@ class EmbeddedEngine:
             self._dispatch.wake()
 
     def take_credit(self, consumer: int, messages: int) -> bool:
-        """Use a consumer's credit for transient (unstored) messages; return False if it can't."""
+        """Charge a consumer's credit for messages that bypass the disk; return whether it could."""
         return self._dispatch.take_credit(consumer, messages)
 
     def resume(self, sink: EngineSink) -> None:
@@ -471,7 +473,8 @@ class EmbeddedEngine:
         try:
             self._broker.release(owner, self._clock(), lost=lost and self._running)
         except Unavailable:
-            # The journal has failed and can't record a crash, so requeue without counting one.
+            # The journal has failed and can't record a consumer crash. So requeue the messages
+            # without counting a crash.
             self._broker.release(owner, self._clock())
         self._dispatch.wake()
 
@@ -635,7 +638,7 @@ class EmbeddedEngine:
         """Do nothing, because no other server shares these queues."""
 
     def on_loss(self, callback: Callable[[str], None]) -> None:
-        """Do nothing: after a loss of data, a single broker's next start has another store id."""
+        """Do nothing. If a single broker loses its data, clients see a new store id instead."""
 
     def guard_dead_letters(self, guard: DeadLetterGuard) -> None:
         """Let dead letters go only into the queues that `guard` allows."""
@@ -651,7 +654,7 @@ class EmbeddedEngine:
         return self._store.journal.sync_times
 
     def unavailable(self) -> str | None:
-        """Return None, because a failed journal stops the whole server."""
+        """Return None. This engine is never unavailable: a failed journal stops the server."""
         return None
 
     def journal_id(self) -> str:
@@ -698,8 +701,8 @@ class EmbeddedEngine:
 def _is_early(payload: int, batch_id: bytes) -> bool:
     """Whether a chunk is among the first `_EARLY_CHUNKS` of its payload.
 
-    These chunks are worth caching, because a payload with no further chunks is soon complete, and
-    is then read.
+    These chunks are worth caching. If the payload has no further chunks, it is soon complete, and a
+    consumer reads it while the chunks are still in the cache.
     """
     return number_of(payload, int.from_bytes(batch_id, "big")) <= _EARLY_CHUNKS
 

@@ -1,7 +1,8 @@
 """Refuses a journal with messages of an extension that is not installed.
 
-The replay would refuse them too, but only after it has deleted old pages and written new ones. This
-check reads the same records first and writes nothing. It runs only if the extension is missing.
+The replay would refuse such messages too, but only after it has changed the files on disk that
+cache the waiting batches. This check reads the same records first and writes nothing. It runs only
+if the extension is missing.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ def _batch_ids(files: Files, directory: Path, checkpoint: Checkpoint | None) -> 
     first = since = 0
     if checkpoint is not None:
         first, since = checkpoint.mark.first, checkpoint.mark.lsn
-        # The checkpoint's pages need no check, because pages hold only sealed batches.
+        # The checkpoint's pages of waiting batches need no check, because pages never hold an
+        # extension's messages.
         for batch in unpack_batches(checkpoint.state):
             yield decode_copy(batch.copy).batch_id
     # Damaged bytes, and records that another version of CipherMQ wrote, are left to the replay,

@@ -17,7 +17,9 @@ class MovedBatch(NamedTuple):
     """A batch in a queue of the other engine."""
 
     fields: tuple[int, str, str, int, int, int]
-    """The fields of a `StoredBatch`, without its sequence number."""
+    """The batch's id, sender, routing key, message count, expiry and `packed` value, as in
+    `StoredBatch`.
+    """
     live: Bitmap
     """The messages that are still in the queue."""
     history: DeliveryHistory | None
@@ -39,8 +41,8 @@ class JournalIntake:
     ) -> None:
         """Create the intake.
 
-        `copies` is `JournalStore.copies`, in which the intake notes which record contains which
-        batch. `wake` triggers deliveries.
+        `copies` is `JournalStore.copies`, to which the intake adds the journal record of each batch
+        that it stores. `wake` triggers deliveries.
         """
         self._broker = broker
         self._copies = copies
@@ -89,7 +91,7 @@ class JournalIntake:
         self._wake()
 
     def hold_payload(self, queue: str) -> None:
-        """Retain a large payload's chunks, because the message that refers to them is to come."""
+        """Keep a large payload's chunks, because the message that stands for it will follow."""
         self._broker.state.payloads.hold(queue)
 
     def release_payload(self, queue: str) -> None:

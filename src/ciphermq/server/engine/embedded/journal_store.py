@@ -51,11 +51,12 @@ from ciphermq.server.journal import Files, Journal, Location, OsFiles, RecoveryR
 from ciphermq.server.journal.marks import CACHE, Mark, beginnings, misfit
 
 ACK_WAIT: Final = 0.01  # limit
-"""Seconds for which the broker defers an ack, in order to write it together with a new batch. This
-is longer than the usual gap between large batches.
+"""Seconds for which the broker delays writing an ack, in the hope of writing it together with a new
+batch. This is longer than the usual gap between large batches.
 
-A sync for each ack would delay the batches. Acks that a receiver waits for are written at once:
-when the receiver closes, or if `MessageKind.acks_linger` is false.
+If each ack had a disk sync of its own, new batches would have to wait for those syncs. Acks that a
+receiver waits for are written at once: when the receiver closes, or if `MessageKind.acks_linger` is
+false.
 """
 
 PAGE_FILE: Final = 64 * limits.MIB  # limit
@@ -75,13 +76,16 @@ _log = get_logger("engine")
 
 
 class SpaceLender:
-    """Lets the catalog borrow disk space from the journal, which is created after the catalog."""
+    """Lets the catalog borrow some of the journal's reserved disk space.
+
+    The catalog is created before the journal, so `journal` is set later.
+    """
 
     def __init__(self) -> None:
         self.journal: Journal | None = None
 
     def __call__(self) -> bool:
-        """See `Journal.lend_space`."""
+        """Release a little of the journal's reserved disk space; return whether any was."""
         return self.journal is not None and self.journal.lend_space()
 
 
@@ -112,8 +116,8 @@ class JournalStore:
             options.lender.journal = self.journal
         self.waiters = DurabilityWaiters()
         self.copies: dict[int, int] = {}
-        """The batches that compaction has copied and whose copy is not durable yet: the number of
-        the copy's record maps to the batch's sequence number.
+        """The copies of batches that are not durable yet. The key is the number of the copy's
+        journal record, and the value is the batch's sequence number.
         """
         self.segments = Segments(self.journal)
         files = options.files or OsFiles()
@@ -234,8 +238,9 @@ class JournalStore:
             if kind == RecordKind.SNAPSHOT:
                 segments.began(lsn)
             broker.recovery.replay(lsn, kind, meta, 0, 0)
-            # A copy without a payload means that the batch's bytes are lost. Note that only after
-            # the replay, because replaying a copy first forgets the batch's older state.
+            # A COPY record without a payload means that the batch's bytes are lost. Note the loss
+            # only after replaying the record, because the replay first forgets all that was known
+            # of the batch, including such a note.
             if kind == RecordKind.COPY and (seq := decode_copy(meta).seq) in broker.state.batches:
                 segments.lost(seq, lsn)
         self.last_lsn = lsn
@@ -351,7 +356,10 @@ class JournalStore:
             self._on_failure(error)
 
     def _on_page_lost(self, error: Exception) -> None:
-        """Stop, because only a restart can rebuild an unreadable page from the journal."""
+        """Stop the broker, because a page of waiting batches on disk can't be read.
+
+        Only a restart can rebuild the page from the journal.
+        """
         if self.failure is None:
             self.failure = error
             self._loop.call_soon(self.waiters.fail, self.unavailable)

@@ -112,7 +112,7 @@ class OutgoingQueues:
         return [queue.spec.name for queue in sorted(found, key=lambda queue: queue.bytes)]
 
     def delayed(self) -> int:
-        """Return how many messages are not due yet, and can move when they are."""
+        """Return how many messages are not due yet. They can move once they are due."""
         queues = self._broker.state.queues.values()
         return sum(queue.parked_messages for queue in queues) - self.kept.total()
 

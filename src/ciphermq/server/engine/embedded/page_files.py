@@ -1,4 +1,4 @@
-"""The files with pages: waiting batches and parts of the deduplication table that left memory.
+"""Stores pages on disk: runs of waiting batches, and parts of the deduplication table.
 
 The files are a cache. Everything in them can be rebuilt from the journal, so nothing waits for them
 to reach the disk, and a start that finds them incomplete recreates them. They are synced only
@@ -35,7 +35,9 @@ _OPEN_READERS: Final = 8
 order in which they were written.
 """
 _SPARSE: Final = 4
-"""Pages are rewritten when less than a quarter of their file is still needed."""
+"""When less than a quarter of a page file is still needed, its remaining pages (runs of waiting
+batches) are moved, so that the file can be deleted.
+"""
 _CHECKERS: Final = 2
 """The number of threads that verify the pages' checksums when the broker starts."""
 
@@ -52,17 +54,21 @@ class PageFiles:
     def __init__(self, files: Files, directory: Path, segments: Segments, file_size: int) -> None:
         self.directory = directory
         self.on_lost: Callable[[Exception], None] = lambda _error: None
-        """Called when a page can't be read. Only a restart can rebuild such a page."""
+        """Called when a page of stored data can't be read from disk. Only a restart can rebuild the
+        page.
+        """
         self._files = files
         self._segments = segments
         self._file_size = file_size
         self._last = 0
         self._end = 0
         self._live: Counter[int] = Counter()
-        """The bytes of each file's pages that the broker needs."""
+        """For each file, the size of the pages in it that the broker still needs."""
         self._unwritten: dict[tuple[int, int], bytes] = {}
         self._freed: list[tuple[int, int]] = []
-        """Unwritten pages that only a checkpoint may still need."""
+        """Pages that the broker has freed before they reached the disk. They stay in memory,
+        because a checkpoint may still need them.
+        """
         self._readers: OrderedDict[int, int] = OrderedDict()
         self._executor: Executor | None = None
         self._writers: dict[int, int] = {}
@@ -108,7 +114,7 @@ class PageFiles:
                 self._files.close(fd)
 
     def start(self) -> None:
-        """Write in a thread from now on."""
+        """From now on, write pages in a separate thread, and not in the caller's."""
         self._executor = threads.standard_pool(1, "ciphermq-pages")
 
     def submit(self, work: Callable[[], T]) -> Future[T]:
@@ -182,7 +188,7 @@ class PageFiles:
             self._freed.append(ref[:2])
 
     def forget_freed(self) -> None:
-        """Free the memory of pages that the disk didn't take and that are no longer needed.
+        """Drop pages from memory that never reached the disk and are no longer needed.
 
         Call this when no checkpoint is being made.
         """
@@ -247,9 +253,10 @@ class PageFiles:
             self._files.sync_directory(self.directory)
 
     def clean(self, needed: Iterable[PageRef]) -> list[int]:
-        """Delete the files without a page that the broker needs or a checkpoint has `needed`.
+        """Delete the files that have no page which the broker or the checkpoint still needs.
 
-        Call this in the writing thread, and then pass the result to `deleted`.
+        `needed` lists the checkpoint's pages. Call this in the writing thread, and then pass the
+        result to `deleted`.
         """
         kept = {number for number, *_ in needed} | {self._last}
         numbers = [each for each in self._numbers() if each not in kept and not self._live[each]]
@@ -257,7 +264,7 @@ class PageFiles:
         return numbers
 
     def deleted(self, numbers: Iterable[int]) -> None:
-        """Close deleted files, because their disk space is freed only then."""
+        """Close deleted files. Their disk space is not freed while they are open."""
         for number in numbers:
             if (fd := self._readers.pop(number, None)) is not None:
                 self._files.close(fd)

@@ -22,8 +22,8 @@ _THREADS: Final = 4
 _JOB_PAYLOADS: Final = 64
 _JOB_BYTES: Final = limits.MIB
 _GAP: Final = 64 * limits.KIB
-"""Two payloads are read in one call if the gap between them is at most this large. The gap is
-usually the index with which each group of journal records begins.
+"""Two payloads are read in one call if the gap between them is at most this many bytes. The gap
+usually holds the headers and metadata with which each group of journal records begins.
 """
 _MAX_JOINT_READ: Final = 256 * limits.KIB
 _OVERHEAD: Final = 200
@@ -65,8 +65,8 @@ class PayloadCache:
         self._loop = loop
         self._most = most
         self._fresh: OrderedDict[int, Sealed] = OrderedDict()
-        """The cached bytes by the batch's sequence number, oldest first. A plain dict would have to
-        scan deleted entries to find its first key.
+        """The cached bytes by the batch's sequence number, oldest first. This is an `OrderedDict`,
+        because a plain dict would have to skip over deleted entries to find its oldest key.
         """
         self._fresh_bytes = 0
         self._wanted: list[tuple[StoredBatch, Callback]] = []
