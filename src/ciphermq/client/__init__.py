@@ -1,4 +1,4 @@
-"""The client library: connect, send, receive; Inbox and Outbox survive crashes."""
+"""The client library: connecting, sending and receiving, and the Inbox and the Outbox."""
 
 from __future__ import annotations
 

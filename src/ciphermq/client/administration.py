@@ -26,9 +26,11 @@ class Administration:
         Each property has a default. Sizes are bytes, and times are milliseconds or a `timedelta`.
 
         - `max_messages`, `max_bytes`: above these, publishes are refused with `QueueFull`.
-        - `ttl_ms`: the longest that a message waits in the queue; 0: until its batch expires.
-        - `max_tries`: the delivery attempts after which a message becomes a dead letter.
-        - `ack_timeout_ms`: after this, a silent receiver's unacked messages are redelivered.
+        - `ttl_ms`: the longest that a message waits in the queue. With 0, only the expiry that the
+          sender has set applies.
+        - `max_tries`: the number of delivery attempts after which a message becomes a dead letter.
+        - `ack_timeout_ms`: how long a receiver may stay silent before its unacked messages are
+          redelivered.
         - `dead_letter_exchange`, `dead_letter_key`: where dead letters go, instead of to the queue
           `dead.NAME`.
 
@@ -59,14 +61,14 @@ class Administration:
 
         Args:
             name: The queue; `Client.name` for this client's inbox queue.
-            **properties: Any properties of `declare_queue`. None restores a default. A lower limit
-                drops no message; `ttl_ms` also applies to the messages that wait; a shorter
-                `ack_timeout_ms` applies to receivers that start later.
+            **properties: Any properties of `declare_queue`. None restores a default. Lowering a
+                limit drops no message. A new `ttl_ms` also applies to the messages that already
+                wait. A shorter `ack_timeout_ms` applies to receivers that start later.
 
         Raises:
             NotFound: There is no such queue.
             AccessRefused: This client may not configure it.
-            BadRequest: A property is unknown or out of bounds, or it is a dead-letter queue.
+            BadRequest: A property is unknown or out of bounds, or the queue is a dead-letter queue.
             PreconditionFailed: On a cluster, a limit can't be raised above its declared value.
             Unavailable: The broker is too old for this request.
             ConnectionLost: The connection ended before the answer. The call may be repeated.
@@ -79,10 +81,10 @@ class Administration:
         await queue_properties.update_queue(self._context, name, properties)
 
     async def pause_queue(self, name: str) -> None:
-        """Stop a queue's deliveries at all servers, until `resume_queue`.
+        """Stop a queue's deliveries on all of the broker's servers, until `resume_queue`.
 
-        Senders can still send, receivers stay connected and settle the messages that they already
-        have, and messages still expire. The pause survives a restart.
+        Senders can still send, receivers stay connected and can ack or nack the messages that they
+        already have, and messages still expire. The pause survives a restart.
 
         Args:
             name: The queue; `Client.name` for this client's inbox queue.
@@ -133,7 +135,8 @@ class Administration:
             `messages_ready`, `messages_unacked`, `messages_delayed`, `batches`, `bytes`,
             `consumers`, `paused`, and `bindings`: dicts of `exchange` and `routing_key`.
             `oldest_ms` is the time since which the first ready message has waited, or 0.
-            `oldest_message_ms` includes unacked and retried ones; older brokers leave it out.
+            `oldest_message_ms` is the same, but also considers unacked and retried messages. Older
+            brokers leave it out.
 
         Raises:
             NotFound: There is no such queue, or this client may not see it.
@@ -269,7 +272,8 @@ class Administration:
         Raises:
             NotFound: There is no such binding, or a request that was repeated on a new connection
                 had removed it already.
-            AccessRefused: This client has no right to the queue. It needs none to the exchange.
+            AccessRefused: This client has no right to the queue. No right to the exchange is
+                needed.
             BadRequest: `exchange` is the default exchange.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
@@ -311,13 +315,14 @@ class Administration:
     async def peek(self, queue: str, batches: int = 10) -> list[dict[str, Any]]:
         """Describe the oldest batches of a queue, without opening or removing them.
 
-        The sender and the broker supply these values, which only a receiver could verify:
+        The values come from the sender and the broker, and are not verified, because only a
+        receiver of the batch could verify them:
 
         - `batch_id` (16 bytes), `sender`, `receivers`, `exchange`, `routing_key`
         - `messages`: how many of the batch's `count` are in the queue; `bitmap`: which ones
         - `size`: the bytes of the sealed batch
         - `created_ms`, `expires_ms` (0: never), `published_ms`: milliseconds since 1970
-        - `redeliveries`: the earlier deliveries of its most retried message
+        - `redeliveries`: how often the batch's most retried message has been delivered before
         - `unacked`: whether a receiver holds unacked messages of it
         - `dead`: in a dead-letter queue, a dict of `queue`, `reason` and, where known, `detail` and
           `at_ms`; otherwise None
@@ -382,9 +387,10 @@ class Administration:
 
         No receipt is sent for them.
 
-        Each dict has `broker_id`, `dead` as in `Message`, and `error`: the exception that says why
-        this identity can't open the message, or None. An opened one also has `id`, `sender`,
-        `sent_ms`, `content_type`, `headers`, `size` and `payload`, which is None above 1 MiB.
+        Each dict has `broker_id` (the id by which the broker knows the message), `dead` (as in
+        `Message`), and `error`: the exception that says why this identity can't open the message,
+        or None. If the message was opened, its dict also has `id`, `sender`, `sent_ms`,
+        `content_type`, `headers`, `size` and `payload`. The `payload` is None above 1 MiB.
 
         Args:
             queue: The dead-letter queue, usually `dead.NAME`.
@@ -458,8 +464,8 @@ class Administration:
 
         Args:
             what: `"queues"`, `"exchanges"`, `"bindings"`, `"consumers"` or `"connections"`.
-            prefix: List only the names that begin with this. For a binding, the name of its queue
-                counts.
+            prefix: List only the names that begin with this. Bindings are matched by their queue's
+                name.
 
         Yields:
             A dict for each object, sorted by name.
@@ -510,8 +516,8 @@ class Administration:
         Returns:
             The broker's record of the message's batch: `client`, `exchange`, `routing_key`,
             `published_ms`, and how many of its `messages` were `delivered`, `acked` and `dead`,
-            each with the first and the last time. A 1.x message has a record of its own. None if
-            the broker doesn't know the id, or this client may not see the record.
+            each with the first and the last time. A 1.x message has a record of its own. The result
+            is None if the broker doesn't know the id, or this client may not see the record.
 
         Raises:
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -529,7 +535,7 @@ class Administration:
         return row
 
     async def ask(self, kind: type[frames.Request], **members: Any) -> Any:
-        """Internal: send any request of the protocol, once.
+        """Internal: send any request of the protocol, without retrying it.
 
         Returns the result in the broker's answer. Raises `Refused` or `ConnectionLost` or
         `WaitTimeout`. Cancellation: the broker may still carry out the request.

@@ -26,7 +26,8 @@ class Affinity:
     def here(self) -> bool:
         """Whether the caller runs in the remembered loop.
 
-        The process is not compared, because one that forks to become a daemon keeps its loop.
+        The process id is not compared, because a program that forks to become a daemon goes on
+        using the same loop in its new process.
         """
         try:
             return get_running_loop() is self._loop
@@ -34,7 +35,10 @@ class Affinity:
             return False
 
     def check(self) -> None:
-        """Raise `UsageError` in any other loop or process. This runs for every message."""
+        """Raise `UsageError` if the caller is not in the remembered loop.
+
+        This check runs for every message, so the usual case returns at once.
+        """
         try:
             if get_running_loop() is self._loop:
                 return
@@ -49,5 +53,8 @@ class Affinity:
 
     @property
     def over(self) -> bool:
-        """Whether the loop is closed or belongs to another process, so nothing is left to close."""
+        """Whether the loop is closed, or belongs to the parent of this forked process.
+
+        In both cases, this process has nothing left to close.
+        """
         return self._loop.is_closed() or (os.getpid() != self._process and not self.here)

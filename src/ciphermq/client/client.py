@@ -6,8 +6,8 @@
         await client.sender("bob").send("hello")
 
 `connect` (`client.connecting`) makes the first connection, or raises why it can't. After that the
-client reconnects whenever the connection breaks: sends and requests wait for it within their
-timeouts, and receivers continue.
+client reconnects whenever the connection breaks: sends and requests wait for the new connection
+within their timeouts, and receivers continue.
 """
 
 from __future__ import annotations
@@ -62,7 +62,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _closing: set[asyncio.Task[None]] = set()
-"""Strong references to the tasks that close dropped clients. An event loop holds only weak ones."""
+"""The tasks that are closing garbage-collected clients. An event loop holds only weak references to
+its tasks, so this set keeps them alive.
+"""
 
 
 class Client(Administration):
@@ -75,9 +77,9 @@ class Client(Administration):
     messages. Requests of a closed client raise `UsageError`.
 
     While the broker can't serve a request, it answers `Unavailable`. A request that is safe to
-    repeat is then retried until its timeout, and other requests raise the error at once. If a
-    client would not be allowed to see a name, it gets `AccessRefused` instead of `NotFound`, even
-    if the name doesn't exist.
+    repeat is then retried until its timeout, and other requests raise the error at once. A client
+    that asks about a queue or exchange that it may not see gets `AccessRefused`, not `NotFound`,
+    even if there is none of that name.
 
     Attributes:
         groups: The `Groups` of this client, which creates and changes groups.
@@ -97,7 +99,8 @@ class Client(Administration):
         self.groups = self._keep_open_for(Groups(context, self._key_cache.discard))
         """Creates and changes the groups that this client owns."""
         # Background tasks must not refer to this client, or it would never be garbage-collected. So
-        # they get their own `Groups` and a weak proxy.
+        # the maintenance jobs get a separate `Groups` object, and `Requests` gets a weak proxy of
+        # the client.
         background, weak = Groups(context, self._key_cache.discard), proxy(self)
         context.maintenance.schedule = schedule_of(context, background)
         self.requests = Requests(
@@ -110,20 +113,24 @@ class Client(Administration):
         """The senders that the application still holds, or that have unconfirmed messages."""
         self._receivers: list[Receiver] = []
         self._siblings: WeakValueDictionary[str, Siblings] = WeakValueDictionary()
-        """The subscriptions that share each queue, by the queue's name."""
+        """For each queue's name, the object that coordinates this client's subscriptions to that
+        queue.
+        """
         loop = asyncio.get_running_loop()
         self._finaliser = Finaliser(
             self, partial(_close_dropped, loop, context, self._publisher, self.requests)
         )
 
     def _keep_open_for(self, made: T) -> T:
-        """Give `made` a reference to this client, so that the client stays open while it lives."""
+        """Give `made` a reference to this client, which then stays open while `made` lives."""
         vars(made)["_client"] = self
         return made
 
     def _reply(self, *reply: Any) -> Any:
-        """Send a reply. Receivers and messages hold this bound method, which keeps the client
-        alive.
+        """Send the reply to a request.
+
+        Receivers and messages hold this bound method, and thereby keep the client from being
+        garbage-collected.
         """
         return self.requests.reply(*reply)
 
@@ -170,7 +177,8 @@ class Client(Administration):
 
         Args:
             to: The client or group that can open the messages, or up to 32 of them. Without
-                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+                `queue`, `exchange` and `routing_key`, the messages go to each receiver's own queue,
+                its inbox queue.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
@@ -224,7 +232,7 @@ class Client(Administration):
         return self._v1
 
     onex = v1
-    """The name that `v1` had in the first release."""
+    """An alias of `v1`, which had this name in the first release."""
 
     def receiver(
         self,
@@ -254,8 +262,8 @@ class Client(Administration):
             queue: The queue. The default is this client's inbox queue.
             inbox: An Inbox, which filters out messages that are already done. With an `Inbox` in
                 SQLite, use the receiver in the thread that created the Inbox.
-            prefetch: How many unacked messages the receiver may hold. With few, competing receivers
-                share a queue more evenly.
+            prefetch: How many unacked messages the receiver may hold. With a low value, competing
+                receivers share a queue more evenly.
             limit: How many messages to deliver in all, or None for no limit.
             timeout: How long to wait for a message before `WaitTimeout` is raised, or None to wait
                 forever.
@@ -270,19 +278,22 @@ class Client(Administration):
             directory: The directory for the files of larger payloads, which are not encrypted. The
                 default is `payloads` in the identity's directory.
             senders: The senders to accept: client ids, groups (for all their members), and patterns
-                of client ids such as `"web-*"`. None accepts every client of the CA.
+                of client ids such as `"web-*"`. None accepts every client that the CA has
+                certified.
             routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
                 `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
                 route.
             max_size: The largest payload to accept, in bytes. None accepts any size.
-            whole_stream: Whether all of the queue's messages come to this receiver, or to those
-                that share its Inbox, so that a missing number is a gap. True reports every gap, and
-                False reports none. None reports a gap unless the broker says that other receivers
-                took messages, or that the queue lets messages expire.
+            whole_stream: Senders can number their messages, and a missing number is called a gap.
+                This argument says whether all of the queue's messages come to this receiver, or to
+                receivers that share its Inbox. True reports every gap, and False reports none. None
+                reports a gap unless the broker says that other receivers took messages, or that the
+                queue lets messages expire.
             on_gap: A function that is called with each `MessageGap`, which is also logged. It runs
                 inside a call that asks the receiver for a message or closes it, and that call
                 raises the function's exceptions.
-            gap_timeout: How long to wait for a missing message while the queue is never empty.
+            gap_timeout: How long to wait for a missing message before its gap is reported, if the
+                queue never becomes empty.
 
         Returns:
             A `Receiver`, which starts to consume at its first use.
@@ -331,7 +342,7 @@ class Client(Administration):
     def arrivals(
         self, source: Subscription, max_payload: int, directory: str | Path | None
     ) -> ArrivalQueue:
-        """Internal: make the queue in which a subscription's batches wait for their large payloads.
+        """Internal: make the queue in which received batches wait while large payloads download.
 
         Payloads of up to `max_payload` bytes are kept in memory. Larger ones go to `directory`, by
         default `payloads` in the identity's directory.
@@ -354,9 +365,9 @@ class Client(Administration):
     ) -> Subscription:
         """Internal: make the subscription that a receiver is built on.
 
-        The subscription has not started, and the caller settles its batches. `on_ending` is called
-        when a connection is about to end, while acks can still be sent. The other arguments are
-        those of `receiver`, and an invalid one raises `UsageError`.
+        The subscription has not started yet, and the caller must ack or nack its batches.
+        `on_ending` is called when a connection is about to end, while acks can still be sent. The
+        other arguments are the same as for `receiver`, and an invalid one raises `UsageError`.
         """
         source = Subscription(
             self._context,
@@ -389,7 +400,8 @@ class Client(Administration):
             queue: The queue. The default is this client's inbox queue.
             messages: How many messages to ask for. Batches come whole, so there may be more.
             senders: The senders to accept: client ids, groups (for all their members), and patterns
-                of client ids such as `"web-*"`. None accepts every client of the CA.
+                of client ids such as `"web-*"`. None accepts every client that the CA has
+                certified.
             routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
                 `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
                 route.
@@ -450,9 +462,10 @@ class Client(Administration):
 
         Args:
             outbox: An `Outbox` or a `PostgresOutbox`.
-            patient: Whether to log and retry forever a message that can't be sent now, such as one
-                for an unknown receiver. Otherwise the error ends the relay, and `Relay.drained`
-                raises it. Either way the message stays in the Outbox.
+            patient: What to do with a message that can't be sent now, such as one for an unknown
+                receiver. If True, the relay logs the error and retries forever. If False, the error
+                ends the relay, and `Relay.drained` raises it. Either way the message stays in the
+                Outbox.
             standby: Whether to wait while another relay of an Outbox in SQLite is active, instead
                 of raising `StoreError`. In PostgreSQL, a relay always waits.
             window: How many batches may be unconfirmed. The default is the client's `send_window`.
@@ -503,7 +516,7 @@ class Client(Administration):
             Refused: The broker refuses a message.
             WaitTimeout: `limit` has passed.
             StoreError: The Outbox can't be used, or is in SQLite and has a relay already.
-            NoReceipt: A message has used up its attempts.
+            NoReceipt: A message has got no receipt, and has used up its attempts.
             RowForged: A row of an encrypted Outbox doesn't verify.
             IdentityError: Another identity has added messages. They stay in the Outbox.
 
@@ -540,9 +553,9 @@ class Client(Administration):
             timeout: How long to wait for the reply.
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
-            durable: With False, the broker passes request and reply on without storing them. That
-                is faster, but `to` must be receiving, and the request is delivered once at most. A
-                cluster and an older broker store them all the same.
+            durable: With False, the broker forwards the request and the reply without storing them.
+                That is faster, but `to` must be receiving, and the request is delivered at most
+                once. A cluster and an older broker store them anyway.
 
         Returns:
             The reply. It needs no ack.
@@ -552,9 +565,10 @@ class Client(Administration):
                 later.
             KeyRecordError: The key of `to` can't be trusted; `UnknownReceiver` if it has registered
                 none.
-            Refused: The broker refused the request. Without `durable`, `NoConsumer` says that
-                nobody receives for `to`, and `MessageDropped` that its receiver didn't ack it.
-            ConnectionLost: The client was closed; or, without `durable`, its connection or the
+            Refused: The broker refused the request. With `durable=False`, `NoConsumer` means that
+                `to` has no running receiver, and `MessageDropped` means that its receiver didn't
+                ack the request.
+            ConnectionLost: The client was closed; or, with `durable=False`, its connection or the
                 receiver's was lost. The request may have been carried out.
             BatchTooLarge: The headers are too large, or the reply has more than 64 MiB.
             UsageError: An argument is invalid.
@@ -597,10 +611,10 @@ class Client(Administration):
         return await self._context.register_key()
 
     async def rotate_key(self) -> bytes:
-        """Make a new sealing key and register it.
+        """Make a new sealing key (the key that others encrypt to), and register it.
 
-        The former key still opens what was sealed to it. If the registration fails, the new key is
-        kept: call `register_key`.
+        The former key still decrypts the messages that were sealed to it. If the registration
+        fails, the new key is kept, and you can register it by calling `register_key`.
 
         Returns:
             The signed key record of the new key.
@@ -646,10 +660,11 @@ class Client(Administration):
         """Bind this client's inbox queue to an exchange, and make a receiver of that queue.
 
         The binding outlasts the receiver and the client: messages wait in the queue until
-        `unsubscribe`. The inbox queue also gets messages that are sent to this client directly,
-        which `Message.exchange` tells apart. While this client reads several subscriptions of one
-        queue, each gets the messages of its own binding, and all other messages go to any of them.
-        Until the receiver is closed, the client restores the binding if anybody else removes it.
+        `unsubscribe`. The inbox queue also gets messages that are sent to this client directly, and
+        `Message.exchange` tells the two kinds apart. If this client has several subscriptions on
+        one queue, each receiver gets the messages that match its own binding, and all other
+        messages go to any of those receivers. Until the receiver is closed, the client restores the
+        binding if anybody else removes it.
 
         Args:
             exchange: The exchange.
@@ -684,7 +699,8 @@ class Client(Administration):
         """
         siblings = self._siblings.setdefault(source.queue, Siblings())
         source.bound_to(SubscribedRoute(exchange, routing_key), siblings)
-        # Publishers seal to the registered key, and registering creates the inbox.
+        # Register this client's key first. Publishers need it to encrypt their messages, and
+        # registering also creates the client's inbox queue.
         await self._context.be_registered()
         await self.bind(exchange, source.queue, routing_key)
 
@@ -721,8 +737,9 @@ class Client(Administration):
         A call after the event loop has ended, or in a forked child, does nothing either.
 
         Args:
-            error: The exception that ends the client's use, if any. It decides how receivers settle
-                the current message. After a cancellation or an interrupt, senders don't wait.
+            error: The exception that ends the client's use, if any. It decides whether a receiver's
+                current message is acked, nacked or released. After a cancellation or an interrupt,
+                senders don't wait.
 
         Cancellation:
             Ends the current wait. The remaining parts are still closed.
@@ -760,7 +777,8 @@ def _close_dropped(
 ) -> None:
     """Close the remaining parts of a client that was garbage-collected.
 
-    No sender needs to be flushed: one with unconfirmed messages would have kept the client alive.
+    No sender needs to be flushed, because a sender with unconfirmed messages would have kept the
+    client alive.
     """
 
     async def close() -> None:

@@ -25,8 +25,10 @@ if TYPE_CHECKING:
 
 
 class ConnectContext:
-    """What `connect` returns: use it with ``async with``, or ``await`` it and close the client
-    yourself."""
+    """The result of `connect`.
+
+    Use it with ``async with``, or ``await`` it and close the client yourself.
+    """
 
     def __init__(self, open_client: Callable[[], Awaitable[Client]]) -> None:
         self._open = open_client
@@ -79,9 +81,9 @@ def connect(
     Args:
         url: `cmq://HOST:PORT`, `zmq+tls://HOST:PORT`, or `cmq://A:PORT,B:PORT` for several servers.
             The default is `$CIPHERMQ_URL`, else the identity's URL.
-        identity: An `Identity`, its directory, or its name in the deployment (`$CIPHERMQ_HOME`) or
-            among the user's own. The default is `$CIPHERMQ_IDENTITY`, else the only identity there
-            is.
+        identity: An `Identity`, the path of its directory, or its name. A name is looked up in the
+            deployment's directory (`$CIPHERMQ_HOME`), and then among the user's own identities. The
+            default is `$CIPHERMQ_IDENTITY`, else the only identity there is.
         passphrase: Opens the identity's keys. The default is `$CIPHERMQ_PASSPHRASE`, or what the
             command in `$CIPHERMQ_PASSPHRASE_COMMAND` prints.
         wait: How long to retry while the broker is unreachable; `math.inf` retries forever. By

@@ -82,15 +82,17 @@ class ClientContext:
         self.store = StoreChanges(self.register_key, lambda: self.connection.current)
         self.topology = KeptTopology(self.store, self.register_key, lambda: self.connection.current)
         self.consumers: dict[Callable[[float], Awaitable[None]], None] = {}
-        """For each running consumer, a function that stops it within the given seconds. `close`
-        calls those that remain.
+        """For each running consumer, a function that stops it within a given number of seconds.
+        `close` calls the functions that are still in this dict.
         """
         self.on_settled: Callable[..., None] | None = None
-        """The hook that sends receipts for settled messages that ask for one:
-        `ReceiptSender.note`.
+        """The hook that is called when messages are acked or rejected, to send the receipts that
+        their senders have asked for. The client sets it to `ReceiptSender.note`.
         """
         self.ack_gate: Callable[..., AckGate | None] = lambda _: None
-        """The hook that says what a batch's acks must wait for: `ReceiptSender.ack_gate`."""
+        """The hook that says whether the acks of a received batch must wait until the broker has
+        confirmed a receipt for it. The client sets it to `ReceiptSender.ack_gate`.
+        """
         self.presented = identity.certificate
         """The certificate that the client presented for its latest connection."""
         self.witness = AuditWitness(identity.state / AUDIT_HEADS)
@@ -104,9 +106,9 @@ class ClientContext:
         """Check the identity, make the first connection, and start the maintenance jobs.
 
         See `ReconnectingConnection.start` for `wait`. Raises `CertificateError` before connecting
-        if this client's certificate is not valid now, because the broker's refusal would explain
-        less. Raises a `TokenError` if the hardware token can't be used, but only logs an
-        unavailable one.
+        if this client's certificate is not valid now, because that error explains more than the
+        broker's refusal would. Raises a `TokenError` if the identity's hardware token can't be
+        used. A token that is merely unavailable causes only a warning.
         """
         if not await in_thread(self._must_recover):
             await in_thread(self._check_certificate)
@@ -153,9 +155,9 @@ class ClientContext:
     ) -> Any:
         """Wait for a connection, send a request, and return its result.
 
-        Set `again` if the request is safe to repeat. It is then repeated when a connection ends
-        and, with `retry`, while the broker answers `Unavailable`. All this happens within `limit`
-        seconds, by default the request timeout.
+        Set `again` if the request is safe to repeat. The request is then repeated if its connection
+        ends. If `retry` is set too, it is also repeated while the broker answers `Unavailable`. All
+        this happens within `limit` seconds, by default the request timeout.
 
         Raises the broker's refusal, `WaitTimeout`, or `ConnectionLost`. After `ConnectionLost`, the
         request may have been carried out.
@@ -169,7 +171,11 @@ class ClientContext:
     async def _repeat(
         self, work: Callable[[BrokerConnection], Awaitable[T]], limit: float, *, retry: bool = True
     ) -> T:
-        """Call `work` with a connection, and repeat it as `request` does with `again`."""
+        """Call `work` with a connection, and call it again if that connection ends.
+
+        With `retry`, also repeat it while the broker answers `Unavailable`. Give up after `limit`
+        seconds.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + limit
         self.connection.check_open()
@@ -180,9 +186,10 @@ class ClientContext:
                 try:
                     return await work(connection)
                 except ConnectionLost as lost:
-                    # A hostile broker could have each connection replaced before ending it, so that
-                    # waiting for a connection never times out. Without this check, it could delay a
-                    # request, and so the deletion of old keys, forever.
+                    # A hostile broker could make the client open a new connection each time before
+                    # it ends the old one. There would always be a connection, so `wait_connected`
+                    # would never time out. Without this check, the broker could delay a request
+                    # forever, and with it the deletion of old keys.
                     if loop.time() > deadline and not self.connection.closed:
                         raise WaitTimeout(
                             f"the broker has not answered a request within {limit:g} s: {lost}"
@@ -228,23 +235,25 @@ class ClientContext:
         return connection
 
     def _check_certificate(self) -> None:
-        """Raise as `Identity.check` does, but ignore a `ClockWrong` that only a CRL causes.
+        """Check this client's certificate, and raise as `Identity.check` does.
 
-        The broker may have a CRL that replaces that one.
+        A `ClockWrong` is ignored if its only cause is a CRL that is dated in the future, because
+        the broker may have a valid CRL to replace that one.
         """
         try:
             self.identity.check(now_ms())
         except ClockWrong:
-            # The certificate isn't valid yet, but reloading may fall back to the previous one.
+            # The certificate may not be valid yet. Reloading the files can then fall back to the
+            # previous certificate.
             self.refresh()
             if not dates.has_begun(self.identity.certificate, now_ms()):
                 raise
 
     async def _open_with_fresh_time(self) -> BrokerConnection:
-        """Open a connection, and open another if the first took long, as across a suspend.
+        """Open a connection. If that took long, as when the machine was suspended, open another.
 
-        The time in the first HELLO may then be outdated, and every send on that connection would
-        raise `ClockWrong`.
+        After such a delay, the broker's time in the first connection's HELLO may be outdated, and
+        every send on that connection would raise `ClockWrong`.
         """
         steady = SteadyClock()
         began_ms = steady()
@@ -265,16 +274,17 @@ class ClientContext:
         )
 
     def _newest_context(self) -> ssl.SSLContext:
-        """Return a TLS context from the newest files, so that a renewed certificate or CRL
-        applies.
+        """Reload the identity's files, and return a TLS context with the newest certificate and
+        CRLs.
         """
         self.refresh()
         self.presented = self.identity.certificate
         return self.identity.ssl_context()
 
     def _check_broker(self, connection: BrokerConnection) -> None:
-        """Raise `CertificateError` if the broker is revoked by a CRL that came during the
-        handshake.
+        """Raise `CertificateError` if the broker's certificate is revoked.
+
+        TLS has checked that already, but a newer CRL may have arrived during the handshake.
         """
         if connection.transport is not None:
             certificate = names.load(connection.transport.peer_certificate)
@@ -298,20 +308,20 @@ class ClientContext:
 
     @cached_property
     def renewal(self) -> SelfRenewal:
-        """The renewal of this client's certificate, for a CA that renews on request."""
+        """The object that renews this client's certificate, if its CA renews on request."""
         from ciphermq.client.self_renewal import SelfRenewal
 
         return SelfRenewal(self.identity)
 
     def _must_recover(self) -> bool:
-        """Return whether the certificate has expired, and self-renewal may still replace it."""
+        """Return whether the certificate has expired, and the client may still ask for another."""
         if not self.identity.verifier.renews or not self.renewal.has_expired():
             return False
-        self.refresh()  # another process may have got it
+        self.refresh()  # another process may have renewed the certificate
         return self.renewal.has_expired() and self.identity.directory.revocation() is None
 
     def warn(self) -> None:
-        """Log which certificates and keys expire soon, except those that renew themselves."""
+        """Warn of certificates and CRLs that expire soon, unless they renew automatically."""
         directory, needs_crl = self.identity.directory, not self.identity.settings.dedicated_issuer
         for warning in directory.warnings(now_ms(), needs_crl=needs_crl, connecting=True):
             _log.warning(warning)

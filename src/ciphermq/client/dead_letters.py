@@ -1,8 +1,8 @@
-"""Opens, redrives and drops single dead letters.
+"""Opens, redrives (moves back to their queues) and drops individual dead letters.
 
 A *broker id* identifies a message by what the broker can see: the id of its sealed batch plus its
-index in the batch. It equals the message's own id, except for an Outbox's messages, whose own ids
-are inside the seal.
+index in the batch. The broker id equals `Message.id`, except for messages from an Outbox. Their
+`Message.id` is in the encrypted part of the batch.
 
 Opening a dead letter is not a delivery: nothing is acked, no Inbox records it, and no receipt is
 sent.
@@ -67,7 +67,10 @@ class _Content(msgspec.Struct, frozen=True):
 
 
 def broker_ids(batch_id: bytes, live: bytes, count: int) -> list[str]:
-    """Return the broker ids of the messages that an answer to PEEK names."""
+    """Return the broker's ids for the messages of a batch, as described by an answer to PEEK.
+
+    The batch has `count` messages, and the bitmap `live` says which of them are in the queue.
+    """
     bits = bitmap.decode(live, max(0, min(count, limits.MAX_BATCH_MESSAGES)))
     return [ids.message_id(batch_id[:16], index) for index in bitmap.indices(bits)]
 
@@ -78,7 +81,8 @@ async def ask_about(
     """Send a request about one dead letter, unless the broker is too old for it."""
     wanted = _parse(broker_id)
     connection = await context.connection.wait_connected(context.timeouts.request)
-    # An older broker would close the connection, which would interrupt everything in flight.
+    # An older broker doesn't know this request. It would close the connection, which would
+    # interrupt everything else in flight.
     if not connection.hello.takes_dead_ids:
         raise Unavailable(
             f"this broker ({connection.hello.software}) can't show, redrive or drop a single dead "
@@ -86,7 +90,8 @@ async def ask_about(
         )
     request = partial(connection.request, kind, queue=queue, broker_id=wanted.bytes)
     if kind is not frames.DeadRead:
-        # Only a read is retried, because a cluster may refuse a redrive that it has partly done.
+        # Only a read is retried. A cluster may answer `Unavailable` to a redrive that it has partly
+        # carried out, so the other requests are not safe to repeat.
         return await request()
     return await while_unavailable(request, context.timeouts.request)
 
@@ -121,7 +126,7 @@ async def open_dead_letters(
 
 
 class MessageIdReader:
-    """Reads the messages' own ids in one queue of dead letters."""
+    """Decrypts the dead letters of one queue to find their ids as the application knows them."""
 
     def __init__(self, context: ClientContext, queue: str) -> None:
         self._context = context
@@ -129,7 +134,9 @@ class MessageIdReader:
         self._groups = GroupKeys(context)
 
     async def read(self, wanted: list[str]) -> list[str]:
-        """Return the messages' own ids for the broker ids `wanted`, which share one batch.
+        """Return the `Message.id` of each dead letter in `wanted`, which all belong to one batch.
+
+        `wanted` holds the ids by which the broker knows those messages.
 
         Returns an empty list if the batch can't be opened or has left the queue.
         """
@@ -152,7 +159,10 @@ def _checked(answer: object, kind: type[T]) -> T:
 async def _read(
     context: ClientContext, groups: GroupKeys, queue: str, wanted: list[str]
 ) -> list[dict[str, Any]]:
-    """Describe some dead letters that have the same batch and reason."""
+    """Open and describe the dead letters with the ids in `wanted`.
+
+    They must belong to one batch, and have been dead-lettered for the same reason.
+    """
     batch = _checked(await ask_about(context, frames.DeadRead, queue, wanted[0]), _DeadBatch)
     try:
         content = await _open(context, groups, queue, batch)
@@ -196,8 +206,8 @@ async def _open(
 
 
 def _describe(content: _Content, batch: _DeadBatch, broker_id: str) -> dict[str, Any]:
-    # Use the signed batch id if there is one. Otherwise a broker could show one message under
-    # another's id.
+    # Use the batch id that the sender has signed, if there is one (a CipherMQ 1.x message has
+    # none). Otherwise a broker could show one message under another message's id.
     batch_id = batch.batch_id if content.sender is None else content.batch_id
     index = uuid.UUID(broker_id).int - int.from_bytes(batch_id, "big")
     if not 0 <= index < content.count:
@@ -217,7 +227,11 @@ def _describe(content: _Content, batch: _DeadBatch, broker_id: str) -> dict[str,
 
 
 def _own_id(content: _Content, index: int) -> str:
-    """Return `Message.id`, which for an Outbox's message is in the batch's sealed numbering."""
+    """Return the `Message.id` of the batch's message at `index`.
+
+    An Outbox assigns ids before it builds a batch, so the ids of its messages don't derive from the
+    batch's id. They are stored in the batch's encrypted `numbering`.
+    """
     numbering = content.messages.numbering if content.sender is not None else None
     for run in numbering.runs if numbering is not None else ():
         if index < run.count:

@@ -1,4 +1,4 @@
-"""The variables that name a client's broker and identity, and the identity that they select.
+"""The environment variables that name a client's broker and identity, and loading that identity.
 
 `connect` imports this module, so it must load quickly. The identity's code is imported only when an
 identity is opened.
@@ -24,7 +24,7 @@ def load_identity(selector: str | Path | None, passphrase: str | None) -> Identi
 
     Raises as `Identity.load` does.
 
-    It reads files and stretches a passphrase, which takes half a second.
+    This call blocks: it reads files, and deriving a key from a passphrase takes half a second.
     """
     from ciphermq.client.identity import files, lookup
     from ciphermq.client.identity.identity import Identity

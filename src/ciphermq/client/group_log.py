@@ -1,15 +1,16 @@
 """The write-ahead log of a group's owner: what it has signed, and what the broker has confirmed.
 
-A record that has left the process counts as published, because a hostile broker can answer with an
-error and still give the record to senders and members. So the owner stores each record before
-sending it, and derives the next record from it. Each group has two files in the identity's
+A group is a set of clients that share a key, and its signed record lists the members and their
+keys. A record that has left the process counts as published, because a hostile broker can answer
+with an error and still give the record to senders and members. So the owner stores each record
+before sending it, and derives the next record from it. Each group has two files in the identity's
 ``groups/``::
 
     NAME.pem     the newest record that was signed here
     NAME.json    its `SigningState`; without this file the record counts as confirmed
 
-The state is written first. After a crash between the two writes, it describes a record that nobody
-has seen. At worst, the owner then signs one unnecessary record.
+The state is written first. After a crash between the two writes, the state describes a record that
+nobody has seen. At worst, the owner then signs one unnecessary record.
 """
 
 from __future__ import annotations
@@ -33,9 +34,13 @@ from ciphermq.protocol import grouprecord
 from ciphermq.protocol.grouprecord import GroupRecord
 
 MAX_REMOVED: Final = 1024
-"""How many of the most recently removed members are remembered. This is four full groups."""
+"""How many of a group's most recently removed members are remembered. This is four times the
+maximum size of a group.
+"""
 _MAX_STATE_FILE: Final = 256 * 1024
-"""The maximum size of a state file. `MAX_REMOVED` of the longest client ids take a quarter."""
+"""The maximum size of a state file. A list of `MAX_REMOVED` client ids of the maximum length takes
+a quarter of it.
+"""
 _LOCK_POLL: Final = 0.02
 """Seconds between attempts to take the lock. We poll, because a thread that blocks on the lock
 could not be cancelled.
@@ -43,22 +48,24 @@ could not be cancelled.
 
 
 class SigningState(msgspec.Struct, frozen=True, kw_only=True):
-    """What the owner knows about a group beyond its newest record."""
+    """What a group's owner must remember about the group, besides its newest signed record."""
 
     signed: int = 0
-    """The highest version that was signed here."""
+    """The highest record version that this copy of the owner's identity has signed."""
     confirmed: int = 0
-    """The last version that the broker is known to have had. A record from the broker tells us
-    something new only if its version is higher.
+    """The last record version that the broker is known to have had. If the broker returns a record
+    with this version or a lower one, that record contains nothing new.
     """
     removed: tuple[str, ...] = ()
     """Former members, in the order of their removal."""
     new_key: bool = False
-    """Whether an unconfirmed record has replaced the group's key."""
+    """Whether the group's key was replaced in a record that the broker has not confirmed yet."""
     creating: bool = False
     """Whether the group is new: the broker has confirmed none of its records."""
     replaced_ms: dict[str, int] = {}
-    """When each former key was replaced, by a hash of the key. Only a rotation schedule uses it."""
+    """When each former key of the group was replaced, keyed by a hash of the key. This is used only
+    if the owner rotates keys on a schedule.
+    """
 
     @property
     def pending(self) -> bool:
@@ -67,7 +74,10 @@ class SigningState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GroupLog:
-    """The signed records of one identity's groups. All methods but `locked` block on the disk."""
+    """Stores the signed records of the groups that one identity owns.
+
+    All methods except `locked` do blocking disk I/O.
+    """
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
@@ -106,7 +116,7 @@ class GroupLog:
         return record, state
 
     def write_ahead(self, group: str, record: bytes, state: SigningState) -> None:
-        """Store a record durably, before anybody else sees it."""
+        """Store a newly signed record and its state durably. Call this before sending it."""
         self._write_state(group, state)
         self._identity.groups.write(group, record)
 
@@ -121,8 +131,9 @@ class GroupLog:
     def remove(self, group: str) -> None:
         """Remove a group's record and its state.
 
-        If the record is unconfirmed, the state is kept. The trust file lacks that record's version,
-        and a later group of the same name must exceed it.
+        If the broker has not confirmed the record, the state is kept. The state is then the only
+        place that has the record's version, and a later group of the same name must begin with a
+        higher version.
         """
         self._identity.groups.remove(group)
         if not self._read_state(group).pending:

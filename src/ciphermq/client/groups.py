@@ -1,13 +1,17 @@
-"""The groups that a client owns: it makes and changes them by signing their records.
+"""Creates and changes the groups that a client owns, by signing their records.
+
+A group's record lists its members, and holds the group's secret key, encrypted for each member.
+Senders fetch the record from the broker.
 
 Every record that was ever signed counts as published, whatever the broker answered. A record is
 stored before it is sent (`ciphermq.client.group_log`), and the next change starts from it. The
 client keeps signing successors until the broker has confirmed one.
 
-Another machine with this identity may have signed records too. The broker accepts a record only as
-a replacement for the version that the owner last saw there, so with an honest broker no change
-undoes another. If the records of two machines have diverged, the next record has the members of the
-broker's record, minus those that were removed here, and the keys of both records.
+Another machine with this identity may have signed records too. Each upload therefore names the
+version that it replaces, and the broker refuses the upload if it has another version. So with an
+honest broker no change undoes another. If the records of two machines have diverged, the next
+record has the members of the broker's record, minus those that this machine has removed, and the
+keys of both records.
 
 Adding a member takes two records. The first lists the member's certificate. Once the broker has
 confirmed it, the second gives the member the present secret.
@@ -76,7 +80,9 @@ _DAY_MS: Final = limits.DAY * 1000
 _ATTEMPTS: Final = 5
 """The most attempts at one change, when another machine changes the group at the same time."""
 _FINAL_REFUSALS: Final = (AccessRefused, BadRequest, PreconditionFailed, ResourceLimit)
-"""Refusals that mean that an honest broker has not stored the record, and never will."""
+"""The errors with which an honest broker says that it has not stored a group's record, and never
+will.
+"""
 
 _log = get_logger("client")
 
@@ -90,11 +96,13 @@ class _MemberKey(NamedTuple):
 _Unusable = KeyRecordError | AlgorithmNotApproved
 
 MemberKeys = Mapping[str, _MemberKey | _Unusable]
-"""Each member's sealing key, or the error that says why it can't be used now."""
+"""For each member of a group, the public key to encrypt to, or the error that says why that key
+can't be used now.
+"""
 
 
 class _Basis(NamedTuple):
-    """What a group's next record is made from."""
+    """The input for a group's next record: the latest record, and what is known about it."""
 
     record: GroupRecord | None
     """The record to start from, or None if there is no such group."""
@@ -104,7 +112,8 @@ class _Basis(NamedTuple):
     diverged: GroupRecord | None = None
     """This machine's newest record, if it may have diverged from `record`.
 
-    In that case, `record` comes from another machine, which may not have known this one.
+    In that case, `record` comes from another machine with the same identity, and may lack changes
+    that were made on this machine.
     """
 
     @property
@@ -113,7 +122,7 @@ class _Basis(NamedTuple):
 
     @property
     def holders(self) -> set[str]:
-        """The clients that may have the secret of one of the `records`."""
+        """The clients that one of the `records` lists, and that may therefore have a group key."""
         return {client for record in self.records for client in record.clients}
 
     @property
@@ -124,8 +133,8 @@ class _Basis(NamedTuple):
     def clients(self) -> set[str]:
         """The group's members.
 
-        A removal changes the group's key. So if the two records have different keys, `record` may
-        lack this machine's removals, and we apply them here.
+        Removing a member changes the group's key. So if `record` and `diverged` have different
+        keys, `record` may still list members that this machine has removed, and we leave them out.
         """
         clients = set[str]() if self.record is None else {*self.record.clients}
         return clients - {*self.state.removed} if self.has_two_keys else clients
@@ -141,12 +150,13 @@ class _Basis(NamedTuple):
         )
 
     def withholds_secret(self, client: str, key: _MemberKey | _Unusable) -> bool:
-        """Return whether this member's secret must wait until the broker lists its certificate.
+        """Return whether the next record must list `client` without giving it the group's key.
 
-        Otherwise a record that the broker refuses would give the member the group's keys, while
-        senders still get the previous record, which doesn't list that certificate. If the
-        certificate were then revoked, senders would not notice, and would seal to a key that a
-        thief has.
+        A new member gets the key only once the broker has a record that lists the member's
+        certificate. Otherwise, if the broker refused the next record, the member could still read
+        the group's keys from it, while senders would go on getting the previous record, which
+        doesn't list that certificate. If the certificate were then revoked, senders would not
+        notice, and would encrypt to a key that a thief has.
         """
         if self.record is None or isinstance(key, _Unusable):
             return False
@@ -236,9 +246,10 @@ class Groups:
         Args:
             name: The group's name, which begins with this client's id and a slash.
             members: The other members. This client is always one.
-            days: How long each record is valid, 1 to 365 whole days. For that long, others can send
-                while this client is offline, but a hostile broker can also hide a member's removal
-                from a sender. With a rotation schedule, it is `offline_days` + 1 at most.
+            days: How long each record is valid, 1 to 365 whole days. A longer time lets others keep
+                sending while this client is offline, but it also lets a hostile broker hide a
+                member's removal from a sender for longer. If the identity has a key rotation
+                schedule, the time is at most that schedule's `offline_days` + 1.
 
         Returns:
             The group's first record.
@@ -291,8 +302,8 @@ class Groups:
     async def remove(self, name: str, *members: str) -> VerifiedGroup:
         """Remove members, and give the group a new key.
 
-        The broker ends the removed members' receivers. Removed members can't open what is sealed
-        with the new record, but they keep the keys for everything before.
+        The broker cancels the removed members' consumers. Removed members can't decrypt messages
+        that are sealed with the new key, but they keep the group's earlier keys.
 
         Args:
             name: The group.
@@ -315,7 +326,9 @@ class Groups:
 
         def less(basis: _Basis) -> set[str]:
             clients = _clients(name, basis)
-            # A broker that was restored from a backup has lost removals that it had confirmed.
+            # A repeated call may name a member that is already removed. That is allowed while the
+            # broker lacks the removal: it has not confirmed the new record, or it was restored from
+            # a backup and has lost a removal that it had confirmed.
             is_behind = basis.state.new_key or basis.registered < basis.state.confirmed
             unconfirmed = basis.state.removed if is_behind else ()
             if non_members := {*members} - basis.holders - {*unconfirmed}:
@@ -379,12 +392,13 @@ class Groups:
         return lost
 
     async def keep(self, *, starting: bool = False) -> None:
-        """Internal: renew the records that are due.
+        """Internal: sign new records for this client's groups, where a renewal is due.
 
         Errors are logged, so that one group doesn't stop the others.
 
-        With `starting`, ask the broker only about the groups whose local records are due. If the
-        call is cancelled, a change that was already signed still counts.
+        Set `starting` when the client has just connected. A group is then compared with the
+        broker's copy only if its local record needs renewing. If the call is cancelled, a change
+        that was already signed still counts.
         """
         for name in await self.names():
             try:
@@ -398,8 +412,11 @@ class Groups:
                 _log.warning("a group's record was not renewed", group=name, reason=str(error))
 
     async def _is_withheld(self, name: str, own: GroupRecord | None) -> bool:
-        """Return whether a restored broker keeps this record from senders until there is a newer
-        one.
+        """Return whether the broker refuses to give senders this group's record until it is
+        renewed.
+
+        A broker that was restored from a backup does that if its copy of the record may be older
+        than the latest revocation.
         """
         crls = self._context.identity.verifier.revocation_lists
         revoked_ms = group_records.latest_revocation_ms(crls)
@@ -423,7 +440,9 @@ class Groups:
                 await self._publish(name, basis, partial(_clients, name), None)
 
     async def _owes_secret(self, record: GroupRecord | None) -> bool:
-        """Return whether a member lacks the secret, and has a key to wrap it for."""
+        """Return whether a member still lacks the group's key, and now has a usable key to receive
+        it.
+        """
         keys = await self._keys(_without_secret(record), record)
         return any(isinstance(key, _MemberKey) for key in keys.values())
 
@@ -432,7 +451,7 @@ class Groups:
         if record is None or record.certificate_sha256 != identity.signer.certificate_sha256:
             return True
         # A CRL that is newer than the record may revoke a certificate that a member got after the
-        # record was made.
+        # record was made. The record doesn't list that certificate, so we renew the record.
         made_ms, lists = record.not_before_ms, identity.verifier.revocation_lists
         if any(crl.this_update_ms > made_ms for crl in lists):
             return True
@@ -474,7 +493,7 @@ class Groups:
     async def _change(
         self, name: str, change: Callable[[_Basis], set[str]], days: int | timedelta | None = None
     ) -> VerifiedGroup:
-        """Make and register the record with the members that `change` returns."""
+        """Sign a new record with the members that `change` returns, and upload it to the broker."""
         self._check_owned(name)
         if isinstance(days, timedelta):
             if days != timedelta(days.days):
@@ -521,27 +540,34 @@ class Groups:
             self._discard_key(name)
             if not any(basis.withholds_secret(*each) for each in keys.items()):
                 return verified
-            # The broker now lists the new certificates, so a second record can add the withheld
-            # secrets. We reuse the keys, because a broker could keep this loop going if we fetched
-            # them again.
+            # The broker now has a record that lists the new members' certificates, so a second
+            # record can give those members the group's key. We reuse the members' public keys. If
+            # we fetched them again, a hostile broker could keep this loop going.
             basis, change = _Basis(verified, state, verified.version), partial(_clients, name)
 
     async def _cut_off(self, name: str, basis: _Basis) -> int:
-        """Return the cut-off time: the next record drops the keys that were replaced before it."""
+        """Return a cut-off time: the next record drops the former keys that were replaced before
+        it.
+
+        Returns 0, which keeps all keys, unless the rotation schedule has begun a new period.
+        """
         if self._schedule is None or not any(map(self._is_new_period, basis.records)):
             return 0
         return await self._schedule.cut_off(name, basis.state.replaced_ms)
 
     def _retire_former_key(self, name: str) -> None:
-        """Stop this identity's own senders from using a key that an unconfirmed record replaced.
+        """After a failed change, stop this identity's own senders from using the group's former
+        key.
 
-        A removed member has that key. Verifying the new record stores its version, so the previous
-        record is refused from then on.
+        The unconfirmed record may have replaced the key because a member was removed, and that
+        member has the former key. Verifying the new record stores its version in the trust file, so
+        the previous record is refused from then on.
         """
         _, state = self._signed.read(name)
         if state.new_key and (record := self._context.identity.groups.read(name)) is not None:
             with suppress(KeyRecordError):
-                # If the record's certificate is no longer valid, the record isn't either.
+                # Verification fails if the certificate that signed the record is no longer valid.
+                # The error is ignored, because no sender accepts such a record.
                 self._verify(name, record)
 
     def _confirm(
@@ -550,14 +576,16 @@ class Groups:
         return self._verify(name, record), self._signed.confirm(name, state)
 
     def _verify(self, name: str, record: bytes) -> VerifiedGroup:
-        """Verify the record of an own group, and remember its version unless a higher one
-        is known.
+        """Verify a record of a group that this identity owns.
+
+        The record's version is stored in the trust file, unless a higher version is known.
         """
         identity, now = self._context.identity, now_ms()
         try:
             return identity.accept_group(record, name, now, ended=True)
         except KeyRecordRolledBack:
-            # The version is checked last, so the certificate key has passed as this identity's.
+            # A higher version is known, which is no error here. `accept_group` checks the version
+            # last, so it has already confirmed that this identity's key signed the record.
             return group_records.verify(
                 record, expected_group=name, verifier=identity.verifier, now_ms=now, ended=True
             )
@@ -580,7 +608,9 @@ class Groups:
     def _reconcile(
         self, name: str, own: GroupRecord | None, state: SigningState, found: bytes | None
     ) -> _Basis:
-        """Compare the newest record that was signed here with the broker's, `found`."""
+        """Choose the basis for the next record, from our newest record, `own`, and the broker's,
+        `found`.
+        """
         identity = self._context.identity
         # Another process may have made a new key, and signed a record for it.
         identity.keys.reload()
@@ -619,31 +649,33 @@ class Groups:
         return _Basis(theirs, state, registered, diverged)
 
     def _may_diverge(self, own: GroupRecord, theirs: GroupRecord, state: SigningState) -> bool:
-        """Return whether `theirs` may lack changes that were made in `own`.
+        """Return whether another machine's record, `theirs`, may lack changes that are in `own`.
 
-        It can't if it has replaced the key of `own`, or belongs to a new group that was made after
-        the group of `own` was deleted.
+        No changes are lacking if `theirs` has replaced the key of `own` and lists it as a former
+        key. None are lacking either if `theirs` belongs to a new group of the same name, made after
+        the old group was deleted.
         """
         if own.public_key == theirs.public_key:
             return True
         own_keys, their_keys = self._open(own), self._open(theirs)
         if {*own_keys}.isdisjoint(their_keys):
-            # With no key in common, `theirs` is normally a new group. But a schedule may have
-            # deleted the common keys, and an unconfirmed removal must not be lost then.
+            # With no key in common, `theirs` is normally a new group. But key rotation may have
+            # deleted the common keys. In that case, a member's removal that the broker has not
+            # confirmed yet must not be lost.
             return state.new_key and self._may_have_deleted_keys(own)
         return own_keys[0] not in their_keys
 
     def _may_have_deleted_keys(self, record: GroupRecord) -> bool:
-        """Return whether the schedule of another copy may have deleted the keys of `record`."""
+        """Return whether key rotation on another machine may have deleted the keys in `record`."""
         return self._schedule is not None and record.not_after_ms < now_ms()
 
     # --- the next record --------------------------------------------------------------------------
 
     async def _keys(self, clients: set[str], before: GroupRecord | None) -> MemberKeys:
-        """Return the present keys of these clients.
+        """Fetch the current public keys of `clients`, who will be the group's members.
 
-        An unusable key is raised as an error for a new member, and returned as one for an existing
-        member.
+        If a new member's key can't be used, the error is raised. If the member is already in the
+        record `before`, the error is returned in place of the key.
         """
         known = {} if before is None else {member.client for member in before.members}
         for client in clients:
@@ -677,11 +709,15 @@ class Groups:
     def _sign(
         self, name: str, basis: _Basis, keys: MemberKeys, days: int | None, cut_off_ms: int
     ) -> tuple[bytes, SigningState]:
-        """Sign and store the next record, with these members. It may wait for a token."""
+        """Sign and store the next record, whose members are the clients in `keys`.
+
+        This may block while a hardware token signs.
+        """
         identity, before = self._context.identity, basis.state
         seen = identity.trust.known(name)
         if seen is not None and basis.record is None and self._is_of_former_key(seen):
-            # Ignore versions under a former key, because its thief may have signed the highest one.
+            # The remembered version was signed with a former certificate key of this identity. We
+            # ignore it, because a thief of that key may have signed the highest possible version.
             seen = None
         known = max(seen.version if seen else 0, basis.record.version if basis.record else 0)
         held = self._held_keys(basis)
@@ -717,7 +753,7 @@ class Groups:
         return not identity.trust.allows(seen, key_sha256(key))
 
     def _held_keys(self, basis: _Basis) -> list[GroupKey]:
-        """Return the keys in the records of `basis`, the present one first."""
+        """Return the group keys that the records of `basis` contain, the current key first."""
         records = [
             r for r in basis.records if r is basis.record or not self._may_have_deleted_keys(r)
         ]
@@ -748,11 +784,12 @@ class Groups:
             or self._is_new_period(before)
             or basis.has_two_keys
             # A member is leaving. That needs a new key even if this record lists the member without
-            # the secret, because another record may have included it.
+            # the secret, because another record may have given the member the secret.
             or not basis.holders <= keys.keys()
             or _is_holder_revoked(basis, keys)
             or before.suite is not identity.suite
-            # The record doesn't list the certificates that have had the key.
+            # The previous record doesn't say which certificates have had the key, so a revocation
+            # of one of them would go unnoticed.
             or not earlier
             or len(earlier | certificates) > MAX_GROUP_CERTIFICATES
             or self._has_revoked(earlier - certificates)
@@ -790,8 +827,8 @@ class Groups:
     def _has_revoked(self, certificates: Collection[int]) -> bool:
         """Return whether a CRL revokes one of these serial numbers.
 
-        This doesn't depend on the members' key records, so the broker can't hide a revocation by
-        what it serves.
+        The check doesn't use the members' key records, which come from the broker. So the broker
+        can't hide a revocation by serving other records.
         """
         lists = self._context.identity.verifier.revocation_lists
         return any(not crl.serials.isdisjoint(certificates) for crl in lists)
@@ -831,7 +868,7 @@ def _days(record: GroupRecord) -> int:
 
 
 def _is_holder_revoked(basis: _Basis, keys: MemberKeys) -> bool:
-    """Return whether the key record of a member that has the present secret is revoked."""
+    """Return whether a member that has the group's current key has a revoked certificate."""
     return any(
         member.secret is not None and isinstance(keys.get(member.client), KeyRecordRevoked)
         for record in basis.records
@@ -846,9 +883,13 @@ def _member(
     key: _MemberKey | _Unusable,
     before: GroupMember | None,
 ) -> GroupMember:
-    """Return a member's entry, with the `present` secret if the member has a usable key.
+    """Return a member's entry for the group's record.
 
-    `before` is the member's entry in the last record, if that record has the same secret.
+    If the member has a usable public `key`, the entry holds the group's key, `present`, encrypted
+    for that member.
+
+    `before` is the member's entry in the previous record if that record has the same group key, and
+    otherwise None.
     """
     if isinstance(key, _Unusable):
         if before is not None and before.secret is not None:

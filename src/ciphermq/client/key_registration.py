@@ -1,4 +1,4 @@
-"""Keeps a client's newest key record at the broker."""
+"""Uploads a client's key record (its signed public key) to the broker, and keeps it up to date."""
 
 from __future__ import annotations
 
@@ -31,15 +31,16 @@ from ciphermq.protocol.keyrecord import KeyRecord
 from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord
 
 _CONFLICT_RETRIES: Final = 8
-"""How often registering is retried after a conflict. This allows as many processes to start with
-one identity at the same time.
+"""How often a registration is retried after another process of the same identity has registered a
+newer record. This lets that many processes start at the same time.
 """
 
 _MAX_PLAUSIBLE_VERSION: Final = MAX_VERSION // 2
-"""The highest version at the broker that this client will try to exceed.
+"""If the broker has a key record with a higher version than this, the client doesn't outbid it.
 
-Versions are timestamps, so only a thief signs a higher one. Exceeding it could use up this
-identity's versions, even for the keys that it gets after the theft.
+Versions are timestamps, so only a thief of the identity's key signs a higher one. Exceeding such a
+version could use up the range of versions, even for the keys that the identity gets after the
+theft.
 """
 
 _log = get_logger("client")
@@ -54,7 +55,9 @@ class KeyRegistration:
         repeat: Callable[[Callable[[BrokerConnection], Awaitable[Any]]], Awaitable[Any]],
         on_registered: Callable[[], None],
     ) -> None:
-        """`repeat` retries work on the client's connections, until the request timeout."""
+        """`repeat` calls a function with the client's connection, and retries it on later
+        connections until the request timeout. `on_registered` is called after each registration.
+        """
         self._identity = identity
         self._repeat = repeat
         self._on_registered = on_registered
@@ -87,7 +90,8 @@ class KeyRegistration:
     async def register_key(self, connection: BrokerConnection | None = None) -> bytes:
         """Register this client's key record, renewed if needed, and return it.
 
-        Without a `connection` it retries until the request timeout, also on later connections.
+        Without a `connection`, the registration uses the client's current connection, and is
+        retried on later ones until the request timeout.
         """
         self._is_wanted = True
         if connection is None:
@@ -149,15 +153,17 @@ class KeyRegistration:
         except StoreError:
             raise
         except KeyRecordExpired:
-            # A copy whose clock was once ahead may have registered a version that is still higher
-            # than ours, although its record has expired. We must exceed that version.
+            # The broker's record has expired, but its version may still be higher than ours:
+            # versions are timestamps, and another copy of this identity may have had its clock
+            # ahead. If the record is ours, the next one must exceed that version.
             signed = keyrecord.parse(known)
             is_own = key_records.is_signed_by(signed, self._identity.certificate)
             is_own = is_own or self._is_of_former_key(signed)
             return self._successor(record, signed.record.version) if is_own else record
         except KeyRecordNotYetValid:
-            # The broker's record is dated in the future. We exceed its version only if our clock is
-            # right and we have its key. Otherwise this copy would bring a former key back.
+            # The broker's record is dated in the future. We replace it with a higher version only
+            # if our clock is right and we have that record's private key. Otherwise this copy of
+            # the identity could replace a newer key with a former one.
             broker_clock.check(now_ms())
             signed = keyrecord.parse(known)
             said = signed.record
@@ -174,8 +180,9 @@ class KeyRegistration:
         if newest.version <= keyrecord.parse(record).record.version:
             return record
         if newest.key_id == self._identity.current_key.key_id:
-            # The key is the same, but the other copy may have an older certificate. Its record then
-            # expires earlier than ours, because a record expires with its certificate.
+            # Both records are for the same key, but the other copy of the identity may have an
+            # older certificate. Its record then expires earlier than ours, because a record expires
+            # with its certificate.
             own = keyrecord.parse(record).record
             same = newest.certificate_sha256 == own.certificate_sha256
             if same or newest.not_after_ms >= own.not_after_ms:
@@ -194,8 +201,8 @@ class KeyRegistration:
     def _is_of_former_key(self, signed: SignedRecord[KeyRecord]) -> bool:
         """Return whether an expired record was signed with this client's former certificate key.
 
-        This matters only with a dedicated issuer, where senders require the versions to keep rising
-        when the certificate key changes.
+        This matters only with the setting `dedicated_issuer`, which lets a client's certificate key
+        change. Senders then require the record versions to keep rising from one key to the next.
         """
         identity, said = self._identity, signed.record
         if not identity.settings.dedicated_issuer or said.version > _MAX_PLAUSIBLE_VERSION:

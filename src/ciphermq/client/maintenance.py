@@ -25,7 +25,7 @@ _log = get_logger("client")
 
 
 class Trigger(Flag):
-    """When a job runs."""
+    """The occasions on which a maintenance job runs."""
 
     START = auto()
     """Once, when the client has first connected. Closing the client waits for these jobs."""
@@ -34,8 +34,9 @@ class Trigger(Flag):
     HOURLY = auto()
     DAILY = auto()
     EARLY_CLOSE = auto()
-    """When the client closes before the jobs of `START` are done. These jobs can't use the
-    broker."""
+    """When the client closes before its `START` jobs are done. A job with this trigger can't use
+    the broker.
+    """
 
 
 class Job(NamedTuple):
@@ -49,18 +50,23 @@ class Job(NamedTuple):
 
 
 class Schedule(NamedTuple):
-    """All the maintenance of one client."""
+    """The maintenance jobs and background loops of one client."""
 
     jobs: list[Job]
     """The jobs, in the order in which they run."""
     longest_interval: Callable[[], float]
-    """Returns the most seconds allowed between two runs of the hourly jobs."""
+    """A function that returns the longest allowed time between two runs of the hourly jobs, in
+    seconds.
+    """
     watches: Sequence[Callable[[], Coroutine[Any, Any, None]]] = ()
     """Loops that run until the client closes."""
 
 
 class Maintenance:
-    """The background tasks of one client. `timeout` limits the wait for its `connection`."""
+    """Runs a client's maintenance jobs in background tasks.
+
+    A job that needs the broker waits up to `timeout` seconds for the `connection`.
+    """
 
     def __init__(self, connection: ReconnectingConnection, timeout: float) -> None:
         self._connection = connection
@@ -72,7 +78,7 @@ class Maintenance:
         """The jobs to run. The owner replaces this empty schedule before it calls `start`."""
 
     def start(self) -> None:
-        """Begin, once the client is connected."""
+        """Start the background tasks. Call this once the client is connected."""
         self._changed.clear()
         work = [
             restarting(self.run, Trigger.START),
@@ -83,7 +89,7 @@ class Maintenance:
         self._tasks = [asyncio.create_task(each) for each in work]
 
     def note_change(self) -> None:
-        """Have the jobs of `Trigger.CHANGE` run soon."""
+        """Make the jobs with `Trigger.CHANGE` run soon."""
         self._changed.set()
 
     async def started(self, limit: float | None = None) -> None:

@@ -67,7 +67,8 @@ def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
 def _longest_interval(identity: Identity) -> float:
     """Return the most seconds allowed between two runs of the hourly jobs.
 
-    A dedicated issuer may replace its certificates several times an hour.
+    With the setting `dedicated_issuer`, an external CA may replace the identity's certificate
+    several times an hour. The interval is then a fraction of the certificate's lifetime.
     """
     if not identity.settings.dedicated_issuer:
         return math.inf
@@ -78,7 +79,8 @@ def _longest_interval(identity: Identity) -> float:
 async def _compare_clocks(context: ClientContext) -> None:
     """Reconnect to read the broker's clock again, if this machine's clock has jumped.
 
-    Both clocks may have been equally wrong at the last HELLO, and been corrected since.
+    The broker's time is known only from the connection's HELLO. Both clocks may have been equally
+    wrong then, and may have been corrected since.
     """
     connection = await context.connected()
     if connection.replacing:
@@ -109,7 +111,9 @@ async def _renew(context: ClientContext) -> None:
 
 
 async def _warn_if_late(identity: Identity) -> None:
-    """Warn of certificates and CRLs that still expire soon after the attempt to renew them."""
+    """Warn of certificates and CRLs that still expire soon, although they should renew
+    automatically.
+    """
     if identity.verifier.renews:
         own = await in_thread(identity.directory.certificate_warnings, now_ms())
         crls = [crl.warning(now_ms()) for crl in identity.verifier.revocation_lists]
@@ -122,17 +126,21 @@ async def _record_audit_head(context: ClientContext) -> None:
 
 
 async def _renew_due_groups(context: ClientContext, groups: Groups) -> None:
-    """Renew the groups that are due, or check all groups if the broker has lost its records."""
+    """Renew the records of this client's groups that are due.
+
+    If the broker reports that it has lost records, compare every group with the broker's copy.
+    """
     connection = await context.connected()
     await groups.keep(starting=not connection.hello.awaits_records)
 
 
 async def _present_renewed(context: ClientContext) -> None:
-    """Reconnect after a renewal, so that the broker doesn't warn about the former certificate.
+    """Reconnect with a renewed certificate, so that the broker doesn't warn about the former one.
 
-    A receiver normally doesn't reconnect, because that could cause redeliveries, and its key record
-    shows the broker the new certificate. With a dedicated issuer every client must reconnect,
-    because the broker closes a connection when its certificate expires.
+    A client that receives messages normally doesn't reconnect, because that could cause
+    redeliveries, and the broker sees the new certificate in the client's key record anyway. With
+    the setting `dedicated_issuer` every client must reconnect, because the broker then closes a
+    connection when its certificate expires.
     """
     identity, connection = context.identity, await context.connected()
     told = context.registration.receives and not identity.settings.signs_on_token
@@ -143,7 +151,9 @@ async def _present_renewed(context: ClientContext) -> None:
 
 
 async def _leave_expired_broker(context: ClientContext) -> None:
-    """Replace a connection whose server certificate has expired: a thief may have its key."""
+    """Replace the connection if the broker's certificate has expired, since a thief may have its
+    key.
+    """
     connection = await context.connected()
     if connection.transport is None:
         return
@@ -151,15 +161,15 @@ async def _leave_expired_broker(context: ClientContext) -> None:
         return
     connection.replacing = True
     context.connection.replace(connection)
-    # A thief would never let the replacement succeed, so we also close the old connection after a
-    # timeout.
+    # If the peer is a thief, it never lets the new connection succeed. So we also close the old
+    # connection after a timeout.
     asyncio.get_running_loop().call_later(
         context.timeouts.close, connection.close, "the broker's certificate has expired"
     )
 
 
 async def _publish_files(context: ClientContext) -> None:
-    """Send the broker the CRL and the key record after the mount's files were replaced."""
+    """Send the broker the new CRL and key record, after the identity's mount was updated."""
     context.maintenance.note_change()
     await context.crls.hand_over(await context.connected())
     await context.registration.renew()

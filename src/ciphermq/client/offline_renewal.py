@@ -1,7 +1,8 @@
 """Fetches a renewed certificate or CRL for an identity that must sign before it has connected.
 
-A job that fills an encrypted Outbox and then relays it would otherwise fail at each run, before it
-reaches the connection that repairs its files.
+Consider a job that adds messages to an encrypted Outbox, which needs a valid certificate, and only
+then connects to send them. Once its certificate had expired, such a job would fail at each run,
+before it reached the connection that renews the certificate.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _next_attempt: WeakKeyDictionary[Identity, float] = WeakKeyDictionary()
 
 
 def check_or_renew(identity: Identity) -> None:
-    """Check the identity as `Identity.check` does, and on failure try to renew it at the broker."""
+    """Check the identity's certificate. If it is not valid, try to renew it through the broker."""
     try:
         identity.check(clock.now_ms())
     except (CertificateError, ClockWrong) as error:

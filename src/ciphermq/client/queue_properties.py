@@ -1,4 +1,4 @@
-"""The properties of queues, as programs give and get them."""
+"""Reads and changes the properties of queues, and converts them to the broker's form."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ def in_milliseconds(properties: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _for_the_broker(name: str, value: object) -> object:
-    """Convert a value so that it fits into a frame. The broker checks its name and its range."""
+    """Convert a queue property's value to a type that a frame can carry.
+
+    The broker checks the property's name and the value's range.
+    """
     if isinstance(value, timedelta) and name.endswith("_ms"):
         return -(-value // timedelta(milliseconds=1))  # rounded up: 0 would mean "no limit"
     if isinstance(value, float):
@@ -43,7 +46,8 @@ def _for_the_broker(name: str, value: object) -> object:
 async def update_queue(context: ClientContext, name: str, properties: Mapping[str, Any]) -> None:
     """Send UPDATE, unless the broker is too old for it."""
     connection = await context.connection.wait_connected(context.timeouts.request)
-    # An older broker would close the connection, which would interrupt everything in flight.
+    # An older broker doesn't know UPDATE. It would close the connection, which would interrupt
+    # everything else in flight.
     if not connection.hello.takes_updates:
         raise Unavailable(
             f"this broker ({connection.hello.software}) can't update queues: upgrade it"
@@ -67,7 +71,10 @@ async def set_paused(context: ClientContext, name: str, *, paused: bool) -> None
 
 
 async def queue_info(rows: Rows, name: str) -> dict[str, Any]:
-    """Return a queue's row with its bindings, and with the defaults that the broker omits."""
+    """Return a queue's entry in the broker's listing, with its bindings.
+
+    Properties that the broker omits are filled in with their defaults.
+    """
     # Rows are sorted by name, so an exact match comes before all longer names with that prefix.
     row = await anext(rows("queues", name), None)
     if row is None or row.get("name") != name:

@@ -1,4 +1,6 @@
-"""A relay as a whole program, for ``ciphermq outbox relay`` and ``manage.py ciphermq_relay``.
+"""Runs an Outbox's relay as a program of its own.
+
+``ciphermq outbox relay`` and ``manage.py ciphermq_relay`` use this module.
 
 Unlike `Relay.run`, this also covers the time before the broker first answers. Health checks and
 signals must work during that time too.
@@ -36,7 +38,10 @@ def run_relay(
     identity: Identity | None = None,
     timeout: float = limits.REQUEST_TIMEOUT,
 ) -> None:
-    """Relay until SIGTERM or Ctrl-C, by default as the Outbox's identity. See `Relay.run`."""
+    """Send the Outbox's messages until SIGTERM or Ctrl-C. See `Relay.run`.
+
+    If the Outbox has an identity of its own, that is the default for `identity`.
+    """
     if identity is None and (keys := outbox.keys) is not None:
         identity = keys.identity
 
@@ -64,7 +69,7 @@ def run_relay(
 
 
 async def _wait_for_broker(url: str | None, identity: Identity | None, limit: float) -> Client:
-    """Connect, and retry forever, even if the broker is silent in the TLS handshake."""
+    """Connect, and retry forever, even after a TLS handshake that times out."""
     backoff = Backoff()
     logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)
     while True:

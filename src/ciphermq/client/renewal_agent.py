@@ -1,4 +1,7 @@
-"""One run of ``ciphermq ca renew``: publishes a CRL, collects requests, publishes certificates.
+"""One run of ``ciphermq ca renew``, in which the CA renews certificates through the broker.
+
+The run uploads a new CRL, collects the clients' renewal requests, and uploads their new
+certificates.
 
 The CA's machine connects to the broker, never the reverse. It makes a key and a certificate just
 for this run, so it needs no identity that could expire or be stolen.
@@ -52,15 +55,16 @@ from ciphermq.transport.address import split_url
 from ciphermq.transport.options import LinkOptions
 
 MAX_RENEWAL_REQUESTS: Final = 20_000  # limit
-"""The requests that one run of `ciphermq ca renew` takes from a server."""
+"""The most renewal requests that one run of `ciphermq ca renew` accepts from one server."""
 
 _MAX_PAGES: Final = 1_000
 _MAX_ANSWERS: Final = 100 * _MAX_PAGES
 _MAX_SURPLUS: Final = 20
-"""How many forged or duplicate requests make us stop serving a server.
+"""After this many forged or duplicate renewal requests from one server, the run skips that server's
+remaining requests.
 
-An honest broker passes on no forged request, and only one for each holder. A hostile broker could
-sign enough requests with its own key to fill the CA's log.
+An honest broker passes on no forged request, and only one request for each certificate holder. A
+hostile broker could sign enough requests with its own key to fill the CA's log.
 """
 
 _log = get_logger("client")
@@ -68,27 +72,29 @@ _log = get_logger("client")
 
 @dataclass
 class RenewalRun:
-    """What a run has done."""
+    """The results of one run of ``ciphermq ca renew``."""
 
     crl: RevocationList
     outcomes: dict[bytes, RenewalOutcome] = field(default_factory=dict)
     """The outcome of each request, keyed by the request's bytes."""
     failures: dict[str, str] = field(default_factory=dict)
-    """For each server that could not be served completely, its URL and the reason."""
+    """For each server at which the run could not be completed, its URL and the reason."""
     revoked: list[x509.Certificate] = field(default_factory=list)
-    """The certificates that this run has revoked: servers showed them, and their keys were already
-    revoked.
+    """The certificates that this run has revoked. A server listed them, the CA had no record of
+    them (as after a restore from a backup), and their keys were already revoked.
     """
     unknown: list[x509.Certificate] = field(default_factory=list)
-    """Other certificates that the CA has no record of, and that its operator must renew by hand."""
+    """Certificates that a server listed and that the CA has no record of, but whose keys are not
+    revoked. The CA's operator must renew them by hand.
+    """
     published: bool = False
-    """Whether a server has taken the CRL."""
+    """Whether at least one server has accepted the CRL."""
     refused: bool = False
     """Whether a server has failed although it was reachable."""
 
     @property
     def is_clock_in_doubt(self) -> bool:
-        """Whether the servers have behaved as they do when the CA's clock is wrong."""
+        """Whether the CA's clock may be wrong: a reachable server failed, and none took the CRL."""
         return self.refused and not self.published
 
 
@@ -100,14 +106,18 @@ async def run_once(
     recover: bool = False,
     options: LinkOptions | None = None,
 ) -> RenewalRun:
-    """Issue a CRL, and serve each server of `url`. One that fails doesn't keep the others waiting.
+    """Issue a CRL, and answer the renewal requests that wait at each server in `url`.
 
-    With `recover`, also renew certificates that have expired within the grace period, whether their
-    requests come in this run or later. Raises only if the CA's own files are faulty.
+    If a server fails, the run goes on with the next one.
+
+    With `recover`, also renew certificates that have already expired, but by less than the CA's
+    grace period. That applies to the requests of later runs too. Raises only if the CA's own files
+    are faulty.
     """
     servers = split_url(url)
-    # A recovery date in the future would revive every key that expires before then, so we reset
-    # such a date to now.
+    # The recovery date allows the renewal of certificates that expired before it. A date in the
+    # future would allow that for every certificate that expires until then, so we reset such a date
+    # to now.
     if recover or authority.enrolment.recovered_ms > now_ms():
         authority.enrol(lambda old: msgspec.structs.replace(old, recovered_ms=now_ms()))
     run = RenewalRun(authority.issue_crl(now_ms=now_ms()))
@@ -147,14 +157,15 @@ def _context(authority: Authority) -> ssl.SSLContext:
             revocations=None,
             passphrase=password.decode(),
         )
-    # A broker whose certificate has expired needs this run most, and we trust no broker anyway.
+    # Accept an expired server certificate. Such a broker needs this run to get a new certificate,
+    # and the run doesn't rely on the broker's honesty anyway.
     ignore_dates(context)
     return context
 
 
 async def _serve(authority: Authority, connection: ShortConnection, run: RenewalRun) -> None:
-    # Send the CRL first. The server's CRL may have expired, and the new one may revoke a requester
-    # or switch renewals on.
+    # Send the CRL first. The server's CRL may have expired. The new CRL may also revoke a client
+    # that has asked for a renewal, or announce that the CA now renews on request.
     takes_crl = run.crl.issuer_id in connection.hello.takes_crls
     if takes_crl:
         await _catch_up(authority, connection, run)
@@ -176,7 +187,8 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
     requests = [each for each in listed if not _is_foreign(each, authority)]
     for count, request in enumerate(requests, 1):
         if request not in run.outcomes:
-            # Servers share a catalog, so an earlier server may have listed the same request.
+            # The servers of a cluster share a database, so an earlier server may have listed the
+            # same request.
             run.outcomes[request] = _decide(authority, request)
         outcome = run.outcomes[request]
         if outcome.holder:
@@ -187,10 +199,11 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
 
 
 async def _catch_up(authority: Authority, connection: ShortConnection, run: RenewalRun) -> None:
-    """Adopt the revocations in the broker's CRLs that a CA restored from a backup has lost.
+    """Copy missing revocations from the broker's CRLs into the CA's own CRL.
 
-    Each run raises the CRL's number, so regular runs would otherwise undo those revocations
-    everywhere within hours.
+    A CA that was restored from a backup has lost its latest revocations. Each run raises the CRL's
+    number, so within hours the CA's CRL would replace the broker's, and undo those revocations
+    everywhere.
     """
     for der in await broker_crls.fetch_all(connection.request):
         _adopt_revocations(authority, der, run)
@@ -217,9 +230,10 @@ async def _check_forgotten(
     run: RenewalRun,
     shown: list[x509.Certificate],
 ) -> None:
-    """Look for certificates that a CA restored from a backup has no record of.
+    """Look among the `shown` certificates for any that the CA has no record of, as after a restore.
 
-    ``ca revoke`` has missed those certificates, so we revoke the ones whose keys are revoked.
+    ``ca revoke`` can't have revoked a certificate that the CA didn't know. So if such a
+    certificate's key is revoked, we revoke the certificate now.
     """
     if revoked := forgotten.revoke_for_revoked_keys(authority, shown, now_ms()):
         run.revoked += revoked
@@ -241,8 +255,9 @@ def _certificates(requests: list[bytes], answers: list[bytes]) -> list[x509.Cert
 
 
 def _is_foreign(data: bytes, authority: Authority) -> bool:
-    """Return whether a request is for another CA. A broker trusts two while one replaces
-    the other.
+    """Return whether a renewal request is meant for another CA.
+
+    That happens while one CA replaces another, and the broker trusts both.
     """
     try:
         return RenewalRequest.parse(data).certificate.issuer != authority.certificate.subject
@@ -278,7 +293,7 @@ def _age(data: bytes) -> tuple[int, str]:
 
 
 async def _listing(connection: ShortConnection) -> tuple[list[bytes], list[bytes]]:
-    """Return the requests at a server, and the CA's former answers."""
+    """Return the renewal requests that wait at a server, and the CA's earlier answers."""
     answers: list[bytes] = []
     found: list[bytes] = []
     after, size = "", 0

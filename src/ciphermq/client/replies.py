@@ -1,9 +1,9 @@
 """Requests to other clients, and replies to theirs.
 
-Both are ordinary messages with a header inside the seal::
+Requests and replies are ordinary messages, with a header in their encrypted part::
 
     ciphermq-request: TOKEN.NUMBER    the sender waits for a reply in the queue CLIENT/replies-TOKEN
-    ciphermq-reply: TOKEN.NUMBER      it is this one
+    ciphermq-reply: TOKEN.NUMBER      this message is the reply to that request
 
 CLIENT is the request's verified sender, and is not part of the header. Otherwise a client could
 make others write into a queue that it may not write to. Each client object has its own TOKEN, so
@@ -60,7 +60,9 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER, Payload
 
 MAX_TRANSIENT_PAYLOAD: Final = 512 * limits.KIB  # limit
-"""The largest request or reply that skips the broker's disk. With any headers it fits one batch."""
+"""The largest request or reply that the broker may forward without storing it. A payload of this
+size fits into one batch, whatever its headers.
+"""
 
 _NUMBER: Final = re.compile(r"([0-9a-f]{24})\.([0-9]{1,20})")
 _LONGEST_TIMEOUT: Final = 1000 * 365 * limits.DAY
@@ -83,8 +85,9 @@ def new_reply_id(size: int) -> bytes:
     """Return a new batch id for a reply of `size` bytes that will be sent later."""
     if size <= MAX_TRANSIENT_PAYLOAD:
         return ids.new_batch_id(now_ms())
-    # The reply may need chunks, so it gets a manifest's id. Such an id is harmless if the reply
-    # fits into one batch.
+    # The reply may be too large for one batch. It is then sent in chunks, followed by a batch that
+    # describes them (the manifest), whose id must have a special form. We use that form, which does
+    # no harm if the reply fits into one batch after all.
     return naming.batch_id(naming.new_id(), 0, now_ms())
 
 
@@ -105,14 +108,16 @@ class Requests:
         receiver: Callable[[str], Receiver],
         speaks_for: Callable[[str, str], Awaitable[bool]],
     ) -> None:
-        """`sender` and `receiver` are `Client` methods, and `speaks_for` is a `KeyCache` method."""
+        """`sender` and `receiver` are the `Client` methods of those names. `speaks_for(client,
+        name)` returns whether `client` is `name`, or is a member of the group `name`.
+        """
         self._context = context
         self._sender = sender
         self._receiver = receiver
         self._speaks_for = speaks_for
         self._senders = WeakValueDictionary[tuple[str, str | None, bool], Sender]()
-        """One sender for each client and queue, while it is in use: messages sent at the same time
-        share batches.
+        """The senders that are in use, by receiver, queue and whether they are transient. Reusing a
+        sender lets concurrent requests or replies share a batch.
         """
         self._kept: list[Sender] = []
         self._token = secrets.token_hex(12)
@@ -191,8 +196,10 @@ class Requests:
                     future.exception()
 
     async def _transient_connection(self, payload: bytes) -> BrokerConnection | None:
-        """Return the connection on which a request can skip the disk, or None if it must be
-        stored.
+        """Return the connection on which to send a request that the broker doesn't store.
+
+        Returns None if the request must be stored, because it is too large or the broker lacks the
+        feature.
         """
         if len(payload) > MAX_TRANSIENT_PAYLOAD:
             return None
@@ -215,8 +222,9 @@ class Requests:
         sent.add_done_callback(answered)
         outcomes: list[asyncio.Future[Any]] = [request.reply, watched.failure]
         await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
-        # A responder may reply, and then nack or disconnect. Its reply has then arrived, but may
-        # not be opened yet. So we report the failure only once the reply receiver is idle.
+        # A responder may send its reply, and then nack the request or disconnect. We then learn of
+        # a failure although the reply has arrived, and is only waiting to be decrypted. So we
+        # report the failure only once the receiver of replies has nothing left to do.
         while not request.reply.done():
             replies = self._replies
             if not watched.connection.alive or replies is None or replies.source.idle:
@@ -233,7 +241,7 @@ class Requests:
         content_type: str | None,
         batch_id: bytes | None = None,
     ) -> str | None:
-        """Send `client` the reply to its request of that `number`; see `Message.reply`.
+        """Send the reply to the request that `client` sent with `number`. See `Message.reply`.
 
         `batch_id`, if given, comes from `new_reply_id`. The reply then gets a batch of its own.
         """
@@ -251,7 +259,8 @@ class Requests:
         try:
             return await sender.send(payload, headers=headers, content_type=content_type)
         except (Unroutable, ConnectionLost) as error:
-            # If the queue is gone, it doesn't matter that an earlier attempt may have reached it.
+            # The reply queue is gone, so the requester no longer waits. It then doesn't matter
+            # whether an earlier attempt to send the reply reached that queue.
             if isinstance(error, Unroutable) or isinstance(error.__cause__, Unroutable):
                 _log.info("the client that asked has gone, and gets no reply", client=client)
             elif transient:
@@ -297,8 +306,8 @@ class Requests:
                 self._receive_task = taking = asyncio.get_running_loop().create_task(
                     self._take(), name="ciphermq replies"
                 )
-                # Wait until a reused queue has its consumer. Before that, any server may delete the
-                # queue because it was unused for long.
+                # If the broker gave us an unused reply queue, wait until our consumer has started.
+                # Until then, any server may delete that queue for having been idle too long.
                 while unused is not None and not (taking.done() or self._consuming):  # noqa: ASYNC110
                     await asyncio.sleep(_POLL)
 
@@ -310,12 +319,17 @@ class Requests:
         if ids.reply_queue_owner(queue) != self._context.name:
             raise RemoteProtocolError(f"the broker offers {queue[:80]!r} as the queue for replies")
         self.queue, self._token = queue, queue.rpartition("-")[2]
-        # The broker chose this token, and may have kept replies to earlier requests with it. We
-        # start at a random number, so that none of those can be replayed as a reply to us.
+        # The broker chose this queue, and a hostile broker may have kept replies to the requests of
+        # the queue's earlier user. We start numbering at a random value, so that it can't replay
+        # one of those replies as the answer to one of our requests.
         self._numbers = itertools.count(10**18 + secrets.randbits(62))
 
     async def _declare(self, *, reuse: bool = False) -> str | None:
-        """Declare the reply queue; with `reuse`, the broker may name an unused one instead."""
+        """Declare the reply queue.
+
+        With `reuse`, the broker may offer an existing unused reply queue instead. Its name is then
+        returned.
+        """
         unused: str | None = await self._context.request(
             frames.Declare, again=True, queue={"name": self.queue}, reuse=reuse
         )
@@ -342,10 +356,10 @@ class Requests:
                     await self._handle_reply(message)
 
     def _is_unwanted(self, arrival: UnsealedBatch) -> bool:
-        """Return whether a large payload should be skipped because it can't be a valid reply.
+        """Return whether to skip downloading a large payload, because it can't be a valid reply.
 
-        Every client that we have asked knows this queue's name, and must not be able to fill this
-        machine's disk through it.
+        Every client that we have sent a request knows the reply queue's name. Such a client must
+        not be able to fill this machine's disk through that queue.
         """
         properties = arrival.messages.properties(0)
         request = self._open.get(properties.headers.get(REPLY_HEADER, ""))
@@ -354,7 +368,8 @@ class Requests:
         try:
             manifest = manifest_in(properties)
         except BodyRefused:
-            # The malformed manifest is refused when its payload is fetched.
+            # The header that describes the large payload is malformed. The code that fetches the
+            # payload refuses the message for that.
             return False
         return manifest is not None and manifest.size > limits.PAYLOAD_IN_MEMORY
 
@@ -370,7 +385,8 @@ class Requests:
                 sender=message.sender,
             )
         elif PAYLOAD_HEADER in message.headers:
-            # The manifest header is still there, so the payload was skipped.
+            # Downloading a large payload removes this header. It is still there, so the payload was
+            # too large and was skipped.
             reason = f"the reply of {request.to!r} has more than {limits.PAYLOAD_IN_MEMORY} bytes"
             request.reply.set_exception(BatchTooLarge(f"{reason}: have it sent as a message"))
         else:
@@ -398,8 +414,8 @@ class Requests:
         self._receive_task.cancel()
         await asyncio.gather(self._receive_task, return_exceptions=True)
         self._fail(ConnectionLost("the client was closed before the reply came"))
-        # Don't offer the queue for reuse after a lost connection, because another server may still
-        # deliver to that connection's consumer.
+        # If a connection was lost, don't offer the queue for reuse. Another server of the cluster
+        # may still believe that the lost connection consumes from it, and deliver replies there.
         reuse = self._context.connection.connections_made == 1
         with suppress(CipherMQError, TimeoutError):
             async with asyncio.timeout(limit):

@@ -1,4 +1,4 @@
-"""A client's part in self-renewal: asks for its next certificate, and installs the answer.
+"""Automatic certificate renewal: a client asks the CA for its next certificate, and installs it.
 
 The request and the answer pass through the broker, which is not trusted.
 `renewal_request.check_answer` verifies the answer.
@@ -43,7 +43,7 @@ _log = get_logger("client")
 
 
 class SelfRenewal:
-    """Renews the certificates of one identity whose CA announces self-renewal in its CRL."""
+    """Renews one identity's certificates, if its CA says in its CRL that it renews on request."""
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
@@ -61,7 +61,7 @@ class SelfRenewal:
         return any(now_ms() >= dates.validity_ms(each)[1] for each in self._certificates())
 
     async def renew(self, connection: BrokerConnection | ShortConnection) -> bool:
-        """Ask for the next certificate if that is due; return whether it is in use now.
+        """Ask for a new certificate if the renewal is due. Return whether one was installed.
 
         Raises only `ConnectionLost` and `WaitTimeout`. Other failures are logged, because the
         current certificate can still be used.

@@ -1,7 +1,7 @@
-"""Our SQLite database, or our tables in the application's own.
+"""Access to SQLite, either in a file of our own or in the application's database.
 
-Inbox and Outbox share this: how a file is opened, what the application's connection must allow, how
-our tables are created, and which error a failure raises.
+The Inbox and the Outbox share this code. It decides how a file is opened, what the application's
+connection must allow, how our tables are created, and which error a failure raises.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from ciphermq.client import sqlite_wal
 from ciphermq.errors import CipherMQError, UsageError
 
 _PAGE_SIZE: Final = 32 * limits.KIB
-"""The page size of a new file. Storing a payload of half a megabyte costs half as much as with
-SQLite's default of 4 KiB, and small rows cost the same.
+"""The page size of a new file. With this size, storing a payload of half a megabyte costs half as
+much as with SQLite's default of 4 KiB, and small rows cost the same.
 """
 
 _POSTGRES: Final = re.compile(r"\s*postgres(?:ql)?(?:\+\w+)?:/|(?:.*\s)?(?:dbname|password)\s*=")
@@ -34,7 +34,7 @@ Values = Sequence[Any] | Mapping[str, Any]
 """The values of a statement's parameters, by position or by name."""
 
 Failure = Callable[[str], CipherMQError]
-"""Creates the store's own error type from a message."""
+"""A function that creates the error to raise from a message, such as `StoreError`."""
 
 
 class SqliteStore:
@@ -55,8 +55,8 @@ class SqliteStore:
     ) -> None:
         """Open the database, and create or upgrade the tables, whose names include `name`.
 
-        `schema` has one script for each version, oldest first. The scripts that the database lacks
-        are run.
+        `schema` has one SQL script for each version of the tables, oldest first. The scripts that
+        have not yet been applied to the database are run.
 
         Set `guest` for an extra connection to a database that someone else owns, such as the
         application. Its journal mode is then left alone, and the caller ensures that only one
@@ -64,8 +64,8 @@ class SqliteStore:
         connection.
 
         `claim` is called with the file's path before any table is changed, and may raise. Set
-        `joins` if the store lasts only for the connection's open transaction, so that its tables
-        may be created in that transaction.
+        `joins` to let the tables be created inside a transaction that is already open on the
+        connection.
         """
         _check_place(where, name)
         self._name = name
@@ -94,7 +94,7 @@ class SqliteStore:
 
     @property
     def connection(self) -> sqlite3.Connection:
-        """The database; raises `UsageError` in a process that did not open it."""
+        """The `sqlite3` connection. Raises `UsageError` in a process that did not open it."""
         if os.getpid() != self._process:
             # SQLite's locks belong to a process, so two processes that share one connection would
             # damage the file.
@@ -142,14 +142,18 @@ class SqliteStore:
             # that deletion.
             connection.execute("PRAGMA synchronous = EXTRA")
         if self._lacks_wal and self._is_guest:
-            # Without WAL, a commit waits for the application's readers. While SQLite itself waits,
-            # it keeps all new readers out. So we wait before we begin, and hold no lock meanwhile.
+            # Without WAL, a commit must wait for the application's readers, and SQLite blocks all
+            # new readers during that wait. So we take the exclusive lock at the start instead, by
+            # polling, which holds no lock between attempts.
             _keep_trying(connection, "BEGIN EXCLUSIVE")
         else:
             _begin(connection)
 
     def _check_still_open(self) -> None:
-        """Raise `UsageError` if the block has ended our transaction, which drops our savepoint."""
+        """Raise `UsageError` if the caller's block has committed or rolled back our transaction.
+
+        Our savepoint no longer exists in that case.
+        """
         try:
             self.connection.execute("RELEASE ciphermq")
         except sqlite3.Error:
@@ -162,9 +166,9 @@ class SqliteStore:
     def joined(self) -> Iterator[sqlite3.Connection]:
         """Write in the connection's open transaction, or in a new one if none is open.
 
-        If the application's connection is in autocommit mode, a new transaction is refused.
-        ``with connection:`` begins no transaction in that mode, so the application's earlier writes
-        in such a block are already committed.
+        If no transaction is open and the application's connection is in autocommit mode, this
+        raises `UsageError`. ``with connection:`` begins no transaction in that mode, so the
+        application's earlier writes in such a block are already committed.
         """
         if self._in_transaction():
             self._take_write_lock()
@@ -201,7 +205,8 @@ class SqliteStore:
     def ask(self, query: str, values: Values = ()) -> list[tuple[Any, ...]]:
         """Return all rows that `query` finds."""
         try:
-            # We avoid `_explained` here, because it would cost as much as a small query.
+            # We don't use the context manager `_explained` here, because entering it would cost as
+            # much as a small query.
             return self.connection.execute(query, values).fetchall()
         except (sqlite3.Error, OSError) as error:
             raise self._failed(f"the {self._name} can't be read", error) from error
@@ -219,12 +224,15 @@ class SqliteStore:
             raise self._failed(f"the {self._name} can't be written", error) from error
 
     def use_wal(self) -> None:
-        """Switch a guest's database to WAL mode, where that is safe."""
+        """Switch a database that was opened with `guest` to WAL mode, if that is safe."""
         with self._explained(f"the {self._name} can't be written"):
             sqlite_wal.use_wal(Path(self.place), self.connection)
 
     def wipe_log(self) -> bool:
-        """Empty SQLite's log, which may still hold deleted rows. Return False if it is in use."""
+        """Empty SQLite's write-ahead log, which may still hold deleted rows.
+
+        Returns False if another connection is using the log.
+        """
         with self._explained(f"the {self._name} can't be written"), _not_waiting(self.connection):
             ((busy, _, _),) = self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         return not busy
@@ -314,7 +322,10 @@ def _keep_trying(connection: sqlite3.Connection, begin: str) -> None:
 
 
 def begin_as_a_write_would(connection: sqlite3.Connection) -> bool:
-    """Begin a transaction unless `connection` autocommits. Returns whether one is open."""
+    """Begin a transaction if Python's driver would begin one before the next write.
+
+    Returns whether a transaction is now open.
+    """
     if write_would_begin(connection):
         _begin(connection)
     return connection.in_transaction
@@ -366,8 +377,10 @@ def _connect(path: Path, timeout: float, *, movable: bool) -> sqlite3.Connection
     # We create the file ourselves, with a private mode. SQLite would apply only the umask, and a
     # process that opened the file before we changed its mode could read it forever.
     #
-    # We don't open a file that is already usable. Closing it would drop the locks of this process's
-    # other connections, and another process would then delete the log that they still write to.
+    # If the file already exists and is usable, we don't open it ourselves. Closing any descriptor
+    # of a file drops all of this process's POSIX locks on it, including those of other SQLite
+    # connections. Another process would then delete the write-ahead log that those connections
+    # still write to.
     if not (path.is_file() and os.access(path, os.R_OK | os.W_OK)):
         os.close(ownership.open_file(path, os.O_RDWR | os.O_CLOEXEC, disk.PRIVATE))
     connection = sqlite3.connect(
@@ -378,7 +391,8 @@ def _connect(path: Path, timeout: float, *, movable: bool) -> sqlite3.Connection
         factory=_Connection,
     )
     try:
-        # FULL syncs each commit: "done" must survive a power cut once the ack was sent.
+        # FULL syncs each commit to disk. Once a message has been acked, the record that it was
+        # handled must survive a power cut.
         connection.execute("PRAGMA synchronous = FULL")
         # Plaintext must not remain in free pages after its row is deleted.
         connection.execute("PRAGMA secure_delete = ON")

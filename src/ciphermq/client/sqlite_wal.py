@@ -22,7 +22,7 @@ _log = get_logger("client")
 
 
 def use_wal(path: Path, connection: sqlite3.Connection) -> None:
-    """Set WAL mode, or warn and leave the mode alone if the file may have another name."""
+    """Set WAL mode, unless other processes may reach the file by another path. Then only warn."""
     status = path.stat()
     if status.st_nlink > 1:
         remedy = "remove the other links: share the file's directory, and make backups as copies"
@@ -42,7 +42,9 @@ def is_in_wal(connection: sqlite3.Connection) -> bool:
 
 @lru_cache(maxsize=64)
 def _is_mount_point(path: Path, _device: int, _inode: int) -> bool:
-    """Return whether the file is among Linux's mounts. Device and inode only key the cache.
+    """Return whether the file itself is a mount point, according to Linux's list of mounts.
+
+    `_device` and `_inode` serve only as part of the cache's key.
 
     `os.path.ismount` compares devices. It would miss a bind mount within one file system, and
     would take some plain files in a container's overlay for mount points.

@@ -1,9 +1,9 @@
-"""W3C trace context in the headers of messages, and handlers' spans, for users of OpenTelemetry.
+"""OpenTelemetry support: trace context in message headers (W3C format), and spans for handlers.
 
-Headers are sealed, so the trace continues at the receiver, and the broker sees none of it.
-OpenTelemetry's baggage is not sent, because it is application data that nobody asked to send. This
-module uses OpenTelemetry only if the application has imported it: otherwise there are no spans to
-pass on.
+The headers are encrypted end to end, so the trace continues at the receiver, but the broker sees
+none of it. OpenTelemetry's baggage is not sent, because it is application data that nobody asked to
+send. This module uses OpenTelemetry only if the application has imported it: otherwise there are no
+spans to pass on.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ API: Final = "opentelemetry.trace"
 
 
 def current_span_headers() -> dict[str, str]:
-    """`traceparent` and `tracestate` of the current span; empty without a span."""
+    """Return the headers `traceparent` and `tracestate` for the current span, if there is one."""
     if API not in sys.modules:
         return {}
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -42,8 +42,8 @@ def traced(headers: Mapping[str, str] | None) -> Mapping[str, str] | None:
 def continue_trace(headers: Mapping[str, str]) -> None:
     """Make new spans in the current context belong to the trace in a message's `headers`.
 
-    The change is never undone, so call this only in the context of one handler call, and only if
-    `API` is imported.
+    The change is never undone, so call this only in a `contextvars` context that belongs to a
+    single handler call. The application must have imported OpenTelemetry (see `API`).
     """
     if PARENT_HEADER in headers:
         from opentelemetry import context
@@ -61,7 +61,7 @@ def processing(
 ) -> Iterator[None]:
     """Run the block in a span that follows OpenTelemetry's conventions for messaging.
 
-    Call this only if `API` is imported.
+    Call this only if the application has imported OpenTelemetry (see `API`).
 
     `error_type` returns a name for an exception from the block, or None if the exception is not a
     failure. The span gets neither the exception's text nor its traceback, because they may quote

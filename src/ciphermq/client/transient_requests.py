@@ -1,8 +1,8 @@
 """Ends the wait for a reply when the broker has dropped a request, or a connection is lost.
 
-The broker confirms a transient request when it accepts it. If no consumer acks the request, the
-broker sends DROPPED on the same connection. That notice can't arrive once the connection has ended,
-so the request fails then too.
+A transient request is one that the broker forwards without storing it. The broker confirms such a
+request when it accepts it. If no consumer acks the request, the broker sends DROPPED on the same
+connection. That notice can't arrive once the connection has ended, so the request fails then too.
 """
 
 from __future__ import annotations
@@ -39,13 +39,16 @@ class TransientRequest:
         """A future that resolves to the error that says why no reply will come."""
 
     def fail(self, error: CipherMQError) -> None:
-        """Note the first reason why no reply will come."""
+        """Record why no reply will come, unless a reason is already recorded."""
         if not self.failure.done():
             self.failure.set_result(error)
 
 
 class TransientRequests:
-    """One client's open transient requests (a `reconnect.ConnectionListener`)."""
+    """Tracks one client's unanswered requests that the broker doesn't store.
+
+    It implements `reconnect.ConnectionListener`.
+    """
 
     def __init__(self) -> None:
         self._open: dict[TransientRequest, None] = {}
@@ -54,7 +57,7 @@ class TransientRequests:
 
     @contextmanager
     def watching(self, connection: BrokerConnection) -> Iterator[TransientRequest]:
-        """Watch a request that is sent on `connection` during the block."""
+        """Track one request during the block, in which the caller sends it on `connection`."""
         request = TransientRequest(connection)
         self._open[request] = None
         try:
@@ -106,7 +109,7 @@ class TransientRequests:
                 )
 
     def ending(self, connection: BrokerConnection) -> None:
-        """Nothing to do: `detach` follows."""
+        """Do nothing. The requests are failed in `detach`, once the connection has ended."""
 
     def settled(self, connection: BrokerConnection) -> bool:
         """Return whether no request that was sent on `connection` still awaits its reply."""

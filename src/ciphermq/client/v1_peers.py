@@ -15,8 +15,9 @@ from ciphermq.protocol.message import Payload
 class V1Peers(Protocol):
     """Exchanges keys and messages with clients of CipherMQ 1.x.
 
-    `Client.v1` is this object. The broker must have `[one_x]` enabled, and keys need its `cmq://`
-    URL. A 1.x key is not signed, so it is used only after a person has pinned its fingerprint.
+    `Client.v1` is this object. The broker must have `[one_x]` enabled in its configuration.
+    Registering and fetching keys work only with the broker's `cmq://` URL. A 1.x key is not signed,
+    so it is used only after a person has confirmed (pinned) its fingerprint.
     """
 
     async def register_key(self) -> None:
@@ -32,7 +33,7 @@ class V1Peers(Protocol):
         """
 
     async def public_key(self, client: str) -> bytes:
-        """Fetch a client's 1.x key, bypassing the cache, and check it against its pin.
+        """Fetch a client's 1.x key, bypassing the cache, and check its pinned fingerprint.
 
         Args:
             client: The client id.
@@ -114,4 +115,4 @@ class V1Peers(Protocol):
 V1PeersFactory = Callable[[ClientContext, OrderedPublisher], V1Peers]
 
 V1_PEERS: Final = Seam[V1PeersFactory]("client_peers")
-"""Makes a client's `V1Peers`."""
+"""The hook with which the extension registers the function that makes a client's `V1Peers`."""

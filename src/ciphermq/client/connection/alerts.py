@@ -1,4 +1,4 @@
-"""Reports alerts that need an operator to the broker, because a client has no metrics endpoint."""
+"""Sends the client's operational alerts to the broker, since a client has no metrics endpoint."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class ClientAlerts:
 def key_service_checks(
     alerts: ClientAlerts, used: Mapping[str, str]
 ) -> list[Callable[[], Awaitable[None]]]:
-    """Return the hourly check that the commands which fetch secrets still work.
+    """Return a list with the hourly check that the commands which fetch secrets still work.
 
     The check covers the commands that were `used` to open the identity, and the command for
     PostgreSQL's password. The list is empty if there is no such command.
@@ -58,7 +58,8 @@ def key_service_checks(
 
     async def check() -> None:
         if watch.is_due:
-            # With short-lived certificates, `check` is called every few minutes, not hourly.
+            # With short-lived certificates, the hourly jobs run every few minutes. `is_due` keeps
+            # the commands from running that often.
             await alerts.set("key_service", active=not await watch.check())
 
     return [check]

@@ -1,4 +1,8 @@
-"""Stores the heads of the broker's audit trail at the client, so that tampering can be detected."""
+"""Records the state of the broker's audit trail at the client, so that tampering is detected.
+
+The trail is a hash chain. Its *head* is the position and hash of its newest entry, and the broker
+reports the head in its HELLO and on request.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,10 @@ _log = get_logger("client")
 
 
 class AuditWitness:
-    """Stores heads in the file at `path`, and warns of a head that contradicts the newest one."""
+    """Stores the latest hashes (heads) of the broker's audit trail in the file at `path`.
+
+    It warns if a new head contradicts the newest stored one.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -30,7 +37,7 @@ class AuditWitness:
         """The running tasks, each with the id of the process that started it."""
 
     def note_hello(self, connection: BrokerConnection, asked_ms: int) -> None:
-        """Store the head of a new connection's HELLO, in the background.
+        """Store the audit trail's latest hash from a new connection's HELLO, in the background.
 
         `asked_ms` is a time from before the connection was opened.
         """
@@ -42,7 +49,10 @@ class AuditWitness:
             task.add_done_callback(self._saving.pop)
 
     async def refresh(self, connection: BrokerConnection) -> None:
-        """Fetch the broker's current head, and store it. The request's errors are passed on."""
+        """Fetch the latest hash of the broker's audit trail, and store it.
+
+        Errors of the request are raised.
+        """
         if connection.hello.audit_head is not None:
             asked_ms = now_ms()
             found = await connection.request(frames.AuditHead)
@@ -50,14 +60,17 @@ class AuditWitness:
                 await self._save(msgspec.convert(found, TrailHead), connection.url, asked_ms)
 
     async def close(self) -> None:
-        """Wait until the background tasks have stored their heads."""
+        """Wait until the background tasks of `note_hello` have finished writing."""
         # A task that was inherited through a fork waits for a thread of the parent process, and
         # would never finish. So we wait only for this process's tasks.
         saving = [task for task, process in self._saving.items() if process == os.getpid()]
         await asyncio.gather(*saving, return_exceptions=True)
 
     async def _save(self, head: TrailHead, url: str, asked_ms: int) -> None:
-        """Store `head` under `url`, which must name a single server: each has its own trail."""
+        """Store the audit trail's latest hash, `head`, under the server's `url`.
+
+        `url` must name a single server, because each server has its own trail.
+        """
         try:
             wrong = await in_thread(keep_head, self._path, head, url, now_ms(), asked_ms=asked_ms)
         except (CipherMQError, OSError) as error:

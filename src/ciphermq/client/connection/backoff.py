@@ -23,10 +23,10 @@ class Backoff:
         """How many delays were returned since the last `reset`."""
 
     def next(self) -> float:
-        """Return the next delay: between half and all of a ceiling that doubles up to the maximum.
+        """Return the next delay, which is between 50% and 100% of an exponentially growing ceiling.
 
-        It is random, so that the clients of a restarted broker don't all reconnect at the same
-        moment.
+        The delay is random, so that the clients of a restarted broker don't all reconnect at the
+        same moment.
         """
         # The exponent is capped to avoid an overflow. The maximum is reached long before 2**32.
         ceiling = min(self._most, self._first * 2.0 ** min(self.attempts, 32))

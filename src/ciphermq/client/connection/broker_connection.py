@@ -1,7 +1,8 @@
-"""One connection to the broker, after both HELLOs: matches requests with their answers.
+"""One established connection to the broker, which matches requests with their answers.
 
 Publishes, acks and requests are numbered here. A broken connection is not repaired: everything that
-waits on it fails with `ConnectionLost`, and callers may try again on the next one (`reconnect`).
+waits on it fails with `ConnectionLost`, and callers may try again on the next connection (see
+`ciphermq.client.connection.reconnect`).
 """
 
 from __future__ import annotations
@@ -141,10 +142,10 @@ class BrokerConnection:
         self.skew_ms = 0
         """How far the broker's clock was ahead of this machine's when it was last read."""
         self.clock: RemoteClock
-        """The broker's clock, once HELLO has arrived."""
+        """An estimate of the broker's current time. It is set once HELLO has arrived."""
         self._corrected_ms = 0
-        """The broker's time from a RECONNECT frame, or 0. That frame can arrive before `start`
-        runs, and its time then replaces the time in HELLO.
+        """The broker's time as reported in a RECONNECT frame, or 0. That frame can arrive before
+        `start` has run, and `start` then uses this time instead of the older one in HELLO.
         """
         self.replacing = False
         """Whether this connection is to be replaced by a new one."""
@@ -252,8 +253,11 @@ class BrokerConnection:
         shares: bool = False,
         exclusive: bool = False,
     ) -> None:
-        """Start a consumer. Deliveries go to `sink`, even those that arrive before the caller runs
-        again. The consumer is ended if the caller is cancelled or the answer comes too late."""
+        """Start a consumer, whose deliveries go to `sink`.
+
+        `sink` may get deliveries before this call returns. The consumer is cancelled if this call
+        is cancelled or the broker's answer comes too late.
+        """
         members = {
             "queue": queue,
             "name": name,
@@ -278,9 +282,7 @@ class BrokerConnection:
             self._cancel_without_waiting(answer.result())
 
     def abandon(self, consumer: int) -> None:
-        """Cancel a consumer, if it still runs, without waiting. Its unacked messages are
-        requeued.
-        """
+        """Cancel a consumer, without waiting. The broker requeues its unacked messages."""
         if consumer in self._sinks:
             self._cancel_without_waiting(consumer)
 
@@ -387,7 +389,8 @@ class BrokerConnection:
             await asyncio.wait(list(self._nacks))
         if self._has_refused_nack and self.alive:
             _log.warning("the broker has refused a nack, so the client reconnects")
-            # The back-off then grows for as long as the broker keeps refusing.
+            # Mark the connection as useless, so that the delay between reconnections grows for as
+            # long as the broker keeps refusing.
             self.useful = False
             # The message of the refused nack may be redelivered, and later deliveries must not be
             # handled before it. Closing the connection requeues them all.
@@ -417,7 +420,8 @@ class BrokerConnection:
     def on_frame(self, frame: Frame) -> None:
         """Handle a frame from the broker."""
         if isinstance(self._error, RemoteProtocolError):
-            # After a protocol error, the state that a frame would be checked against is gone.
+            # A protocol error has ended the connection and cleared its requests and consumers, so
+            # later frames can't be checked. We ignore them.
             return
         self.useful = self.useful or not isinstance(frame, Hello | Error | Close)
         match frame:
@@ -508,7 +512,8 @@ class BrokerConnection:
 
     def _refused(self, request: int, error: Refused) -> None:
         self._kinds.pop(request, None)
-        # Forget the sink, because a hostile broker could answer the same request again.
+        # Forget the consumer that this request would have started. Otherwise a hostile broker could
+        # answer the same request again with OK, and start it.
         self._consuming.pop(request, None)
         answer = self._requests.pop(request, None)
         if answer is not None and not answer.done():

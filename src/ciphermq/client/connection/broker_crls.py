@@ -1,4 +1,4 @@
-"""Fetches all CRLs whose revocations a broker applies: those in use, and those it has set aside.
+"""Fetches all of a broker's CRLs: those in use, and unused ones whose revocations still count.
 
 Each CRL is fetched with its own request, because a single CRL may fill a whole answer.
 """

@@ -64,8 +64,8 @@ class CrlUpdates:
         self._clock = from_source(clock)
         self._next_fetch = 0.0
         self._fetched: set[bytes] = set()
-        """The digests of the CRLs in the last fetch, so that a refused CRL isn't fetched again at
-        every poll.
+        """The digests of the CRLs that the last fetch returned. We report them to the broker as
+        known, so that a CRL that we have refused isn't fetched again at every poll.
         """
 
     # --- with the broker ----------------------------------------------------------------------
@@ -113,7 +113,7 @@ class CrlUpdates:
             log("the broker's CRL was not accepted", error=str(error))
             return False
         except (IdentityError, StoreError, OSError) as error:
-            # A full disk must not stop a client: it uses the CRL all the same.
+            # A full disk must not stop a client. The CRL is in use although it wasn't stored.
             _log.warning("the broker's CRL can't be stored", error=str(error))
             return self._identity.verifier.revocation_lists is not before
 
@@ -130,9 +130,7 @@ class CrlUpdates:
                 self._on_newer()
 
     async def compare(self, connection: BrokerConnection) -> None:
-        """Compare the CRL numbers in a new connection's HELLO with ours, and exchange newer
-        CRLs.
-        """
+        """On a new connection, compare CRL numbers with the broker, and exchange newer CRLs."""
         hello, own = connection.hello, self._identity.verifier.crl_number
         if hello.crl_number > own or hello.crl_number == frames.LARGEST_NUMBER:
             await self.fetch(connection)
@@ -147,7 +145,7 @@ class CrlUpdates:
             )
 
     async def hand_over(self, connection: BrokerConnection) -> None:
-        """Send the broker each CRL that is newer than the number in its HELLO.
+        """Send the broker each of our CRLs that is newer than the one it reported in its HELLO.
 
         A broker falls behind, for example, when it is restored from a backup.
         """
@@ -161,7 +159,8 @@ class CrlUpdates:
     ) -> None:
         """Send the broker each CRL that has the same number as the broker's, but other content.
 
-        A CA that was restored from a backup can issue a number twice, and HELLO shows only numbers.
+        A CA that was restored from a backup can issue a number twice, and the broker's HELLO
+        reports only the numbers.
         """
         offered = connection.hello.takes_crls
         for crl in self._parts():
@@ -185,7 +184,10 @@ class CrlUpdates:
     # --- from senders -------------------------------------------------------------------------
 
     async def learn_from(self, messages: Messages, sender: str) -> None:
-        """Install the CRL that an opened batch carries, or fetch one if the sender's is newer.
+        """Update our CRLs from a received batch.
+
+        Install the CRL that the batch carries, if any. If the batch says that its sender has a
+        newer CRL than ours, try to fetch that from the broker.
 
         Never raises, because a problem with a CRL is no reason to refuse a genuine batch.
         """

@@ -35,9 +35,7 @@ _log = get_logger("client")
 
 
 def needs_another(identity: Identity, now_ms: int) -> bool:
-    """Return whether a CRL of this identity has expired or is not valid yet, by this machine's
-    clock.
-    """
+    """Return whether one of the identity's CRLs has expired or is not valid yet at `now_ms`."""
     crls = identity.verifier.revocation_lists
     return any(crl.has_expired(now_ms) or crl.is_postdated(now_ms) for crl in crls)
 
@@ -47,9 +45,9 @@ async def replace(
 ) -> bool:
     """Replace the client's expired CRL with the broker's CRL, within `limit` seconds.
 
-    Returns whether a new CRL was installed. A temporary error is raised, because the caller would
-    otherwise report the expired CRL, which wrongly suggests that an operator must act. Other errors
-    are only logged.
+    Returns whether a new CRL was installed. A temporary error, such as an outage, is raised. If it
+    were swallowed, the caller would report the expired CRL as the cause, and wrongly suggest that
+    an operator must act. Other errors are only logged.
     """
     try:
         if not await in_thread(needs_another, identity, now_ms):

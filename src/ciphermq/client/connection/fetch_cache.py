@@ -1,4 +1,4 @@
-"""A cache of what is fetched by name, with one fetch at a time for each name."""
+"""A cache of values that are fetched by name, with at most one running fetch for each name."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class FetchCache(Generic[T]):
         return await asyncio.shield(task)
 
     def discard(self, client: str) -> None:
-        """Remove the entry for `client`, and don't cache what is being fetched."""
+        """Remove the entry for `client`, and don't cache the result of a running fetch for it."""
         self._entries.pop(client, None)
         self._tasks.pop(client, None)
 

@@ -2,8 +2,9 @@
 
 A broker that is restored from a backup doesn't tell its clients which declarations it lacks. A
 subscriber isn't told that its binding was removed either: it just gets no more messages. So the
-client checks for itself. On each new connection, it checks its exchanges and the queues passed to
-`keep`, before senders and receivers get the connection. It also checks the bindings at intervals.
+client checks for itself. On each new connection, it checks the exchanges that it has declared and
+the queues that it consumes from (see `keep`), before senders and receivers may use the connection.
+It also checks the bindings at intervals.
 
 The broker doesn't say why a binding is gone, so an operator's `unbind` is undone too. To end a
 subscription, an operator stops the program first, or takes away its right to the exchange.
@@ -39,8 +40,8 @@ _log = get_logger("client")
 class KeptTopology:
     """Restores a client's missing exchanges, queues and bindings.
 
-    It only repeats the declarations that `store` remembers, so it never undoes the client's own
-    `unbind` or `delete`.
+    It repeats only declarations that the client has made and not removed, which `store` remembers.
+    So it never undoes the client's own `unbind` or `delete`.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class KeptTopology:
             self._watching = asyncio.create_task(restarting(self._watch), name="ciphermq bindings")
 
     def release(self, holder: object) -> None:
-        """Stop keeping what `holder` has asked for."""
+        """Stop restoring the queue and binding that `holder` has passed to `keep`."""
         self._kept.pop(holder, None)
 
     def why_missing(self) -> str | None:
@@ -84,7 +85,10 @@ class KeptTopology:
         return None
 
     async def compare(self, connection: BrokerConnection) -> None:
-        """Restore what a new connection's broker lacks. Raises only a `TransportError`."""
+        """Declare again whatever the broker lacks on a new connection.
+
+        Raises only a `TransportError`.
+        """
         if exchanges := [each for each in self._store.made if each.queue is None]:
             found = {str(row.get("name")) for row in await _rows(connection, "exchanges", "")}
             await self._declare(connection, [it for it in exchanges if it.exchange not in found])
@@ -122,7 +126,8 @@ class KeptTopology:
     async def _bind(self, connection: BrokerConnection, what: Declaration) -> None:
         names = {"queue": what.queue, "exchange": what.exchange, "routing_key": what.routing_key}
         try:
-            # Registering the key record creates the client's inbox.
+            # The queue to bind may be the client's inbox queue, which registering the key record
+            # creates.
             await self._register(connection)
             await self._store.repeat(connection, Declaration(frames.Declare, None, what.exchange))
             if await self._store.repeat(connection, what):
@@ -154,7 +159,7 @@ async def has_queue(connection: BrokerConnection, queue: str) -> bool:
 
 
 async def _rows(connection: BrokerConnection, what: str, prefix: str) -> list[dict[str, Any]]:
-    """Return the first rows of one of the broker's listings.
+    """Return the rows of one of the broker's listings, up to a fixed limit.
 
     Anything beyond those rows counts as missing and is declared again, which is harmless.
     """

@@ -1,4 +1,4 @@
-"""Watches the mount and the state directory of a running client's read-only identity."""
+"""Watches a read-only identity's mounted files and its state directory while a client runs."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ _log = get_logger("client")
 
 
 class MountWatch:
-    """Loads the mount's files when they are replaced.
+    """Reloads a read-only identity's files, such as a Kubernetes Secret, when they are replaced.
 
-    Raises an alert while those files or the state directory are unusable.
+    Raises an alert while those files or the identity's writable state directory are unusable.
     """
 
     def __init__(
@@ -49,8 +49,8 @@ class MountWatch:
     def _load(self) -> str | None:
         """Load the files if they have changed. Return what is wrong with them, or None."""
         try:
-            # Take the stamps before reading the files. If the files are replaced while we read, the
-            # next check then sees a change.
+            # Note the files' inodes and change times before reading the files. If the files are
+            # replaced while we read, the next check then sees a change.
             stamps = self._identity.directory.stamps()
             if stamps != self._loaded and self._identity.refresh():
                 _log.info("loaded the mount's new files", client=self._identity.name)

@@ -41,7 +41,8 @@ RETIRE_POLL: Final = 0.05  # limit
 REASONS_REMEMBERED: Final = 16
 """How many failure reasons a reconnecting client remembers, so that it logs each only once.
 
-One is not enough: the servers of a URL are tried in random order, and each has its own reason.
+Remembering only the last reason is not enough: a URL may name several servers, which are tried in
+random order, and each may fail for a different reason.
 """
 
 _log = get_logger("client")
@@ -50,7 +51,7 @@ _user_log = get_logger("client.connection")
 
 _UNREACHABLE: Final = (ConnectFailed, ConnectionLost, Unavailable, WaitTimeout)
 """The errors that mean that the broker is unavailable for now. `WaitTimeout` is among them because
-it occurs only after the TLS handshake, so the port is right.
+it occurs only after a successful TLS handshake, so its cause can't be a wrong port.
 """
 
 
@@ -65,7 +66,7 @@ def is_unreachable(error: BaseException) -> bool:
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether a connection failed without being refused.
+    """Return whether a connection attempt failed for a temporary reason, and was not refused.
 
     Unlike `is_unreachable`, this includes a peer that stays silent during the TLS handshake, which
     `connect` treats as a wrong port.
@@ -90,7 +91,7 @@ class ConnectionListener(Protocol):
 
 
 class ReconnectingConnection:
-    """The connection of one client (aio-pika: `RobustConnection`).
+    """One client's connection, reopened whenever it ends, like aio-pika's `RobustConnection`.
 
     It implements `broker_connection.ConnectionOwner`.
     """
@@ -104,7 +105,7 @@ class ReconnectingConnection:
         """How many connections were opened so far."""
         self.affinity = Affinity()
         self.broker_clock: RemoteClock | None = None
-        """The broker's clock, or None while there is no connection."""
+        """An estimate of the broker's current time, or None while there is no connection."""
         self._listeners: list[ConnectionListener] = []
         self._opener = opener
         self._close_timeout = close_timeout
@@ -140,8 +141,9 @@ class ReconnectingConnection:
     def recent_outage(self) -> Unavailable | None:
         """The `Unavailable` error with which a server recently closed the connection, or None.
 
-        A server that is cut off from its queues still accepts the next connection, and names the
-        cause only when it closes that one too. Until then, this error is the only explanation.
+        A server that can't reach its queues still accepts the next connection, and reports the
+        problem only when it closes that connection too. If a send times out before then, this
+        earlier error is the only explanation that we can give.
         """
         error = self._last_error
         is_recent = self._loop.time() - self._down_since < 2 * limits.RECONNECT_BACKOFF_MAX
@@ -333,7 +335,8 @@ class ReconnectingConnection:
     def _delay_next(self, connection: BrokerConnection) -> None:
         """Set the delay before the next connection, so that reconnecting is never a tight loop.
 
-        The back-off starts anew if `connection` was useful or lasted long. Otherwise it grows.
+        The back-off starts anew if the broker answered or delivered anything on `connection`, or if
+        `connection` lasted long. Otherwise the delay grows.
         """
         lasted = self._loop.time() - connection.opened_at
         if connection.useful or lasted > limits.RECONNECT_BACKOFF_MAX:

@@ -1,4 +1,4 @@
-"""Repeats a request while the broker answers `Unavailable`, as it does without its database."""
+"""Retries a request while the broker answers `Unavailable`, as when its database is down."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ciphermq.errors import Unavailable
 T = TypeVar("T")
 
 _LAST_ANSWER: Final = 1.0
-"""How many seconds past the timeout to wait for the last attempt, which starts at the timeout."""
+"""The last attempt starts when the timeout ends. It gets this many extra seconds to finish."""
 
 
 async def while_unavailable(attempt: Callable[[], Awaitable[T]], timeout: float) -> T:  # noqa: ASYNC109  (it raises the refusal, which a caller's timeout can't)

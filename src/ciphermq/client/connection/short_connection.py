@@ -1,4 +1,4 @@
-"""A short-lived connection for CRL and renewal requests, one at a time. It carries no messages."""
+"""A short-lived connection for CRL and certificate renewal requests. It carries no messages."""
 
 from __future__ import annotations
 
@@ -83,9 +83,9 @@ async def short_connection(
     options: LinkOptions | None,
     timeout: float,  # noqa: ASYNC109 - of each request
 ) -> AsyncIterator[ShortConnection]:
-    """Connect to the broker, and check that no CRL of `verifier` revokes it, even an expired CRL.
+    """Connect to the broker, and check that its certificate is not revoked.
 
-    Raises as `dial` does, or `CertificateError`.
+    All CRLs of `verifier` count, even expired ones. Raises as `dial` does, or `CertificateError`.
     """
     connection = ShortConnection(timeout)
     connection.transport = await dial(

@@ -1,12 +1,13 @@
 """Repeats a client's registration and declarations when the broker has lost its data.
 
-The broker's HELLO carries the id of its store. When that id changes, the client registers its key
-record again and repeats its declarations, before its senders and receivers get the connection.
-Whatever the broker can't accept yet, such as a binding to another client's exchange, is retried in
-the background.
+The broker's HELLO carries a store id, which identifies the broker's stored data and changes when
+that data is lost. When the id changes, the client registers its key record again and repeats its
+declarations, before its senders and receivers get the connection. Whatever the broker can't accept
+yet, such as a binding to another client's exchange, is retried in the background.
 
-The client can't verify the id, so a change never makes it forget a pin, a version, a CRL number or
-an audit head. A hostile broker that claims a loss only gets what the client has sent it before.
+The client can't verify the id. So a change never makes the client forget anything that protects it,
+such as the keys that it trusts, or the record versions, CRL numbers and audit trail hashes that it
+has seen. A hostile broker that claims a loss only gets what the client has sent it before.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _log = get_logger("client.connection")
 
 
 class Declaration(NamedTuple):
-    """Identifies a declaration: the kind of request, and the names that it applies to."""
+    """Identifies a DECLARE, UPDATE or BIND request by its kind and the names that it applies to."""
 
     kind: type[frames.Request]
     queue: str | None = None
@@ -57,7 +58,7 @@ _KEY_RECORD: Final = Declaration(frames.KeyPut)
 
 
 class StoreChanges:
-    """Follows the store id of one client's broker, and remembers what the client has declared."""
+    """Remembers what a client has declared, and declares it again if the broker loses its data."""
 
     def __init__(
         self,
@@ -75,7 +76,7 @@ class StoreChanges:
         self._pending: dict[Declaration, None] = {}
         self._retrying: asyncio.Task[None] | None = None
         self._removing: list[dict[str, str]] = []
-        """The names in each DELETE and UNBIND that is in flight."""
+        """For each DELETE or UNBIND request in flight, the names of what it removes."""
 
     # --- what the client declares ---------------------------------------------------------------
 
@@ -96,7 +97,8 @@ class StoreChanges:
     def removing(self, **names: str) -> Iterator[None]:
         """Wrap a DELETE or UNBIND request, and forget the declarations that match `names`.
 
-        They stay remembered if the broker refuses the request for another reason than `NotFound`.
+        The declarations stay remembered if the broker refuses the request, unless the refusal is
+        `NotFound`.
         """
         stays = False
         self._removing.append(names)
@@ -123,14 +125,16 @@ class StoreChanges:
     # --- a new connection -----------------------------------------------------------------------
 
     async def compare(self, connection: BrokerConnection) -> None:
-        """Check the store id in a new connection's HELLO, and declare again if data was lost.
+        """Check whether the broker has lost its data. If so, repeat the client's declarations.
 
-        Raises a `TransportError` if the connection fails.
+        The broker's HELLO on the new `connection` shows such a loss. Raises a `TransportError` if
+        the connection fails.
         """
         hello = connection.hello
         former = self._store_id
-        # The part after a "+" changes when the broker has lost only messages, which concerns
-        # relays. The broker still has the declarations then, so we ignore that part.
+        # The store id identifies the broker's data. Its part after a "+" changes when the broker
+        # has lost only messages, which matters to an Outbox's relay. The broker still has the
+        # declarations then, so we ignore that part.
         self._store_id = hello.store_id[:_MAX_ID].partition("+")[0] or former
         changed = former not in ("", self._store_id)
         if changed:
@@ -161,7 +165,8 @@ class StoreChanges:
                     await self._repeat_pending(connection)
 
     async def _repeat_pending(self, connection: BrokerConnection) -> None:
-        # If the broker loses its data again meanwhile, `self._pending` is replaced.
+        # Keep our own reference, because `self._pending` is replaced if the broker loses its data
+        # again while we wait.
         pending = self._pending
         for what in list(pending):
             try:
@@ -180,9 +185,7 @@ class StoreChanges:
             pending.pop(what, None)
 
     async def repeat(self, connection: BrokerConnection, what: Declaration) -> bool:
-        """Send a declaration again, unless the client has removed it. Return whether it was
-        sent.
-        """
+        """Send a declaration again, and return True. Return False if the client has removed it."""
         if what is _KEY_RECORD:
             await self._register(connection)
         elif not self.wants(what):

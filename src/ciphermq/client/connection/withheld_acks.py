@@ -1,10 +1,12 @@
-"""Holds back a message's ack until the broker has confirmed the message's receipt.
+"""Delays a message's ack until the broker has stored the receipt for that message.
 
-If the ack went first and the receiver died before sending the receipt, the message would be gone
-from the queue, and later messages with its key would wait until the sender resends it. An unacked
-message is instead redelivered at once, and the receiver sends a receipt for the duplicate.
+A receipt tells the sender's Outbox that its message was handled. If the ack went first and the
+receiver died before sending the receipt, the message would be gone from the queue, and later
+messages with the same ordering key would wait until the sender resends it. An unacked message is
+instead redelivered at once, and the receiver sends a receipt for the duplicate.
 
-Only the ACK frame is delayed. The consumer has already settled the message and returned its credit.
+Only the ACK frame is delayed. The consumer already treats the message as done, and has allowed the
+broker to send another in its place.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ class _Group(NamedTuple):
 
 
 class WithheldAcks:
-    """The waiting acks of one connection."""
+    """The acks on one connection that wait until the broker has stored a receipt."""
 
     def __init__(self) -> None:
         self._groups: dict[asyncio.Future[None], _Group] = {}

@@ -1,1 +1,1 @@
-"""An identity: its certificate, keys and trust, in files or on a token."""
+"""An identity: a client's certificate, its private keys, and what it trusts."""

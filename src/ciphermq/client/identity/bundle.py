@@ -1,9 +1,9 @@
 """Packs an identity, or only its certificate, into one file, to move it between machines.
 
-The file is an armoured text with a msgpack map ``{format, kind, name, files}``::
+The file is PEM-like base64 text, and contains a msgpack map ``{format, kind, name, files}``::
 
     CIPHERMQ IDENTITY              kind "identity": certificate, keys, CA, CRL, settings
-    CIPHERMQ ENCRYPTED IDENTITY    the same, in a box that a passphrase opens
+    CIPHERMQ ENCRYPTED IDENTITY    the same, encrypted with a passphrase
     CIPHERMQ CERTIFICATE           kind "certificate": a CA's answer; holds no secret
 
 The importer can't trust such a file. So it checks the file's size before reading it, checks each
@@ -54,7 +54,7 @@ PUBLIC_PARTS: Final = {
     layout.CRL: 2 * limits.MAX_CRL,
     layout.TLS_CERTIFICATE: limits.MAX_KEY_FILE,
 }
-"""Parts that are not secret, each with its maximum size."""
+"""The identity's files that are not secret, each with its maximum size."""
 
 _SECRET_PARTS: Final = {
     layout.KEY: limits.MAX_KEY_FILE,
@@ -78,9 +78,9 @@ _NEEDED: Final = {
 
 
 class Bundle(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of an exported identity, or of a CA's answer.
+    """The content of an exported identity, or of a CA's answer to a certificate request.
 
-    The names and sizes of the parts have been checked, but their content has not.
+    The names and sizes of the files have been checked, but their content has not.
     """
 
     kind: Literal["identity", "certificate"]
@@ -90,7 +90,7 @@ class Bundle(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def part_limit(name: str) -> int | None:
-    """Maximum size of the part called `name`; None when an identity has no such part."""
+    """Return the maximum size of the file `name`, or None if an identity has no such file."""
     if _SEALING_KEY.fullmatch(name):
         return limits.MAX_KEY_FILE
     if _GROUP.fullmatch(name):
@@ -103,12 +103,14 @@ def part_limit(name: str) -> int | None:
 def collect(directory: Path) -> dict[str, bytes]:
     """Return the files of the identity in `directory` that belong in an export, by name.
 
-    For a mounted identity, the mount's files are merged with those of its state directory.
+    If the identity is a read-only mount, its files are merged with those in its writable state
+    directory.
     """
     where = IdentityDirectory(directory)
     parts = where.between_swaps(lambda: _of_mount(where)) if where.mounted else _parts(directory)
-    # Earlier releases refuse an export that has this part. So we include it only while the
-    # set-aside CRLs revoke a certificate that the CRLs in use don't.
+    # This file holds CRLs that are stored but not in use, such as CRLs dated in the future. Earlier
+    # releases refuse an export that contains it. So we include it only if one of those CRLs revokes
+    # a certificate that the CRLs in use don't.
     parts.pop(POSTDATED_CRL, None)
     aside = where.set_aside_crls()
     if counting := [
@@ -123,8 +125,9 @@ def collect(directory: Path) -> dict[str, bytes]:
 def write_flat(directory: Path, target: Path, *, sealing: bool = True) -> list[str]:
     """Copy the identity in `directory` to the new directory `target`, without subdirectories.
 
-    Returns the files' names. Unless `sealing` is set, the sealing keys are left out. Raises
-    `FileExistsError` if `target` exists.
+    A file from a subdirectory gets a name such as ``sealing.keys.json``. Returns the files' names.
+    Unless `sealing` is set, the keys that decrypt messages are left out. Raises `FileExistsError`
+    if `target` exists.
     """
     layout.read_certificate(directory)
     parts = {
@@ -174,7 +177,7 @@ def pack(
     phrase: str | None = None,
     cost: passphrase.Cost = passphrase.STRONG,
 ) -> bytes:
-    """Encode the file's text, encrypted with the passphrase `phrase` if there is one."""
+    """Pack `files` into one text, encrypted with the passphrase `phrase` if there is one."""
     content = msgspec.msgpack.encode(_checked(Bundle(kind, name, dict(files))))
     if kind == "certificate":
         return armour(_CERTIFICATE, content)
@@ -222,8 +225,8 @@ def unpack(text: bytes, phrase: str | None = None) -> Bundle:
 def read(path: Path) -> bytes:
     """Read an exported identity or a CA's answer, up to one byte more than the size limit.
 
-    Raises `IdentityError` if the file can't be read, or is a certificate in another format than
-    PEM, such as Active Directory issues.
+    Raises `IdentityError` if the file can't be read, or if it is a certificate in a format other
+    than PEM, as Active Directory issues them.
     """
     try:
         with path.open("rb") as file:

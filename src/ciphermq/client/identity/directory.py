@@ -1,17 +1,19 @@
 """Where an identity's files are: in one directory, or in a read-only mount and a state directory.
 
-A mount has the files of `ciphermq.client.identity.files`. Those of a subdirectory may have flat
-names, such as ``sealing.keys.json``, since a Kubernetes Secret has no directories. The state
-directory has the same layout, and holds only what has changed::
+A mount, such as a Kubernetes Secret, has the files that `ciphermq.client.identity.files` lists. A
+Secret has no directories, so a file of a subdirectory may have a flat name, such as
+``sealing.keys.json``. The state directory is writable, has the same layout, and holds only what has
+changed. If both have a file, this is what applies::
 
-    identity.toml, ca.crt, key.pem, key.pass    only the mount's count
-    cert.pem, tls-cert.pem      the newer one; the state's only for the mount's key, name and CAs
+    identity.toml, ca.crt, key.pem, key.pass    the mount's only
+    cert.pem, tls-cert.pem      the newer one, but the state directory's only if it has the same key
+                                and name as the mount's, and one of the mount's CAs has issued it
     crl.pem                     both, merged, for each of the mount's CAs
-    trust.json                  both; where they have different pins, the mount's
+    trust.json                  both; if they trust different keys for a client, the mount's key
     sealing/, groups/           both
 
-So an attacker who can write only to the state directory can't add a CA, replace one of the mount's
-pins, or undo a revocation in the mount's CRL.
+So an attacker who can write only to the state directory can't add a CA, replace a client's key that
+the mount has pinned, or undo a revocation in the mount's CRL.
 """
 
 from __future__ import annotations
@@ -48,16 +50,16 @@ T = TypeVar("T")
 STATE_VARIABLE: Final = "CIPHERMQ_STATE_HOME"
 
 LOW_STATE_SPACE: Final = 4 * limits.MIB  # limit
-"""With less free space in its state directory, a mounted identity warns."""
+"""The client warns if the state directory of a read-only identity has less free space than this."""
 
 _GENERATION: Final = "..data"
-"""Kubernetes' symbolic link to a volume's current content. Each file is a link that leads through
-it.
+"""The name of the symbolic link with which Kubernetes points to a volume's current content. Each
+file in the volume is a link that leads through this one.
 """
 _MEMORY_FILES: Final = Path("/proc/self/fd")
 POSTDATED_CRL: Final = "postdated-crl.pem"
-"""The file of the set-aside CRLs: those that are stored but not in use, mostly because they are
-dated in the future.
+"""The file for CRLs that are *set aside*: stored but not in use, mostly because they are dated in
+the future. Their revocations count anyway.
 """
 _FETCHED_CRL: Final = "this identity fetches the broker's when it next connects"
 _NEXT_CRL: Final = (
@@ -66,20 +68,22 @@ _NEXT_CRL: Final = (
 
 
 class IdentityDirectory:
-    """The files of the identity in `path`. It opens no private key.
+    """Locates and reads the files of the identity in `path`, without opening a private key.
 
     Attributes:
         path: The identity's directory.
         mounted: Whether `path` is read-only, so that changes go to a separate state directory.
         state: The directory for files that change. It is `path`, unless the identity is `mounted`.
-        state_was_chosen: Whether the operator has said where the state is.
+        state_was_chosen: Whether the operator has chosen the state directory's location, by setting
+            $CIPHERMQ_STATE_HOME.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         chosen = os.environ.get(STATE_VARIABLE, "").strip()
         self.state_was_chosen = bool(chosen)
-        # An identity that still awaits its certificate has no state, so it is never mounted.
+        # An identity that still awaits its certificate has no state directory, so it never counts
+        # as a read-only mount.
         certified = (path / files.CERTIFICATE).exists()
         self.mounted = certified and (self.state_was_chosen or _is_mount(path))
         self.state = path
@@ -93,7 +97,7 @@ class IdentityDirectory:
     # --- the mount ----------------------------------------------------------------------------
 
     def mounted_files(self, subdirectory: str) -> dict[str, Path]:
-        """Return the mount's files in `subdirectory`, by name. Empty if there is no mount."""
+        """Return the files in the mount's `subdirectory` by name, or {} if there is no mount."""
         if not self.mounted:
             return {}
         # Kubernetes creates the top-level link for a new file only after it has swapped the
@@ -112,9 +116,9 @@ class IdentityDirectory:
         return [(name, status.st_ino, status.st_ctime_ns) for name, status in found]
 
     def between_swaps(self, read: Callable[[], T]) -> T:
-        """Call `read`, and repeat it if it fails while Kubernetes swaps the mount's files.
+        """Call `read`, and repeat it if it failed because Kubernetes was updating the mount.
 
-        During a swap, `read` may get an old certificate together with a new key.
+        During such an update, `read` may get an old certificate together with a new key.
         """
         while True:
             generation = self._generation()
@@ -142,9 +146,7 @@ class IdentityDirectory:
                 disk.make_private_directory(self.state)
 
     def check_state(self) -> None:
-        """Raise `IdentityError` if the state directory is unreadable or not private to this
-        user.
-        """
+        """Raise `IdentityError` if the state directory is unreadable, or not private."""
         if not self.mounted:
             return
         try:
@@ -153,13 +155,14 @@ class IdentityDirectory:
             # There is nothing to read. If it can't be created, the first write reports why.
             return
         except OSError as error:
-            # The directory may hold pins, so it must not be treated as empty.
+            # The directory may hold pinned keys of other clients. If we treated it as empty, we
+            # would trust any key for them.
             raise IdentityError(
                 f"the state directory {self.state} can't be read ({error.strerror}): give this "
                 f"user a place of its own in {STATE_VARIABLE}"
             ) from error
-        # In a shared place such as /var/tmp, another user could have created the directory, and put
-        # false pins into it.
+        # In a shared place such as /var/tmp, another user could have created the directory, and
+        # pinned false keys of other clients in it.
         if found.st_uid != os.geteuid() or found.st_mode & stat.S_IWOTH:
             raise IdentityError(
                 f"the state directory {self.state} belongs to another user, or everybody can write "
@@ -185,7 +188,7 @@ class IdentityDirectory:
 
     @contextmanager
     def locked_for_reading(self) -> Iterator[None]:
-        """Like `locked`, but a mounted identity goes on without the lock if it can't be taken.
+        """Like `locked`, but a read-only identity goes on without the lock if it can't be taken.
 
         Changes to the mount must take effect even when the state directory can't be written.
         """
@@ -198,7 +201,7 @@ class IdentityDirectory:
             yield
 
     def trust(self) -> TrustFile:
-        """Return the identity's trust file, with the pins of the mount."""
+        """Return the identity's trust file, merged with the mount's if the identity is mounted."""
         if not self.mounted:
             return TrustFile(self.path / files.TRUST)
         self.check_state()
@@ -207,8 +210,9 @@ class IdentityDirectory:
     # --- certificates -------------------------------------------------------------------------
 
     def certificate(self, name: str = files.CERTIFICATE) -> x509.Certificate:
-        """Return the identity's certificate, or the one in the file `name`. Raises
-        `IdentityError`.
+        """Return the identity's certificate, or the certificate in the file `name`.
+
+        Raises `IdentityError` if it can't be read.
         """
         return self._certificate(name)[1]
 
@@ -246,8 +250,9 @@ class IdentityDirectory:
     ) -> None:
         """Store a renewed certificate, which the caller has checked.
 
-        `second` is the TLS-only certificate, if any. If `replaces` is given, nothing is stored
-        unless it is still the current certificate. Raises as `locked` does.
+        `second` is the separate certificate for TLS, if the identity has one. If `replaces` is
+        given, nothing is stored unless `replaces` is still the current certificate. Raises as
+        `locked` does.
         """
         with self.locked():
             if replaces is not None and self.certificate() != replaces:
@@ -277,12 +282,16 @@ class IdentityDirectory:
         authorities = self._authorities()
         mounted = crl_file.signed_by(own, authorities)
         if len(mounted) < len(own):
-            # No trusted CA has signed one of the mount's CRLs. The code that uses it reports that.
+            # One of the mount's CRLs is not signed by a trusted CA. We don't merge, and the code
+            # that loads that CRL reports the error.
             return ()
         return crl_merge.merge(crl_file.signed_by(stored, authorities), mounted, clock.now_ms())
 
     def set_aside_crls(self) -> list[RevocationList]:
-        """Return the CRLs that are stored but not in use. Some may be older than those in use."""
+        """Return the CRLs that are stored but not in use, such as those dated in the future.
+
+        Some of them may be older than the CRLs in use.
+        """
         found = []
         for path in dict.fromkeys((self.path / POSTDATED_CRL, self.state / POSTDATED_CRL)):
             found += crl_file.read(path, self._authorities()) if path.exists() else []
@@ -292,10 +301,10 @@ class IdentityDirectory:
         return found
 
     def store_due_crls(self) -> None:
-        """Put the CRLs that were set aside into use once their date has come.
+        """Begin to use the stored CRLs that were dated in the future, once their date has come.
 
-        A CRL may have been set aside only because this machine's clock was behind, and no broker
-        may ever send it again.
+        A CRL may have looked postdated only because this machine's clock was behind, and the broker
+        may never send it again.
         """
         if not (aside := self.set_aside_crls()):
             return
@@ -321,10 +330,10 @@ class IdentityDirectory:
             store_crl(self.state, crl, self.trust())
 
     def copy_mounted_crls(self) -> None:
-        """Copy the mount's newer CRLs to the state, if it can be written.
+        """Copy the mount's newer CRLs to the state directory, if that can be written.
 
-        From now on, the trust file refuses older CRLs. Without the copy, rolling the mount back
-        would leave this identity with no usable CRL.
+        The trust file records the highest CRL number seen, and refuses older CRLs. Without this
+        copy, rolling the mount back to an older CRL would leave this identity with no usable one.
         """
         if self.mounted and self.crls() != self._crls_of_state():
             with suppress(IdentityError), self.locked():
@@ -377,7 +386,7 @@ class IdentityDirectory:
         return None
 
     def certificate_warnings(self, now_ms: int) -> list[str]:
-        """Warnings that the identity's own certificates expire soon, or have expired."""
+        """Return warnings for the identity's own certificates that expire soon, or have expired."""
         certificate = self.certificate()
         name = names.client_id_of(certificate)
         own = {f"the certificate of {name!r}": certificate}
@@ -394,7 +403,9 @@ class IdentityDirectory:
     ) -> list[str]:
         """Return warnings about whatever expires soon, has expired, or is missing.
 
-        With `connecting`, leave out the warnings that self-renewal may resolve in a moment.
+        With `connecting`, the client is about to connect. If its CA renews automatically, the
+        warnings about its own certificates and its CRLs are then left out, because connecting may
+        renew those.
         """
         authorities, own = self._authorities(), self.certificate_warnings(now_ms)
         found = [dates.certificate_warning(one, "the CA", now_ms) for one in authorities]
@@ -412,9 +423,10 @@ class IdentityDirectory:
         return [*own, *filter(None, found)]
 
     def moved_keys_warning(self) -> str | None:
-        """Return a warning if the sealing keys are missing, or else None.
+        """Return a warning if the identity's decryption keys are missing, or else None.
 
-        This is meant for an identity with a rotation schedule.
+        This is meant for an identity that rotates its keys on a schedule. ``ciphermq identity
+        mount`` moves such an identity's keys to a state directory.
         """
         if (self.state / files.SEALING).exists() or self.mounted_files(files.SEALING):
             return None
@@ -425,7 +437,7 @@ class IdentityDirectory:
         )
 
     def state_warning(self) -> str | None:
-        """Return a warning that a mount's state directory is read-only, or is about to be full."""
+        """Return a warning if a mount's state directory is read-only or nearly full, or None."""
         if not self.mounted:
             return None
         try:
@@ -447,7 +459,7 @@ class IdentityDirectory:
 def store_crl(path: Path, crl: RevocationList, trust: TrustFile | None = None) -> bool:
     """Store a verified CRL in the directory `path`. The caller holds the directory's lock.
 
-    `crl` must be in use already, or be the CA's newest.
+    `crl` must already be in use by a verifier, or be the newest CRL of its CA.
 
     Returns False if the directory already has a newer CRL. Raises `RevocationListStale` if `crl` is
     older than one that `trust` has seen. By default, `trust` is the trust file in `path`.
@@ -456,7 +468,10 @@ def store_crl(path: Path, crl: RevocationList, trust: TrustFile | None = None) -
 
 
 def import_crl(path: Path, crl: RevocationList, now_ms: int) -> None:
-    """Like `store_crl`, for a CRL that isn't in use yet, and may be set aside for its dates."""
+    """Store a CRL as `store_crl` does, but without assuming that it is in use.
+
+    If the CRL has expired or is dated in the future, it may only be stored beside the CRL in use.
+    """
     _store(path, crl, TrustFile(path / files.TRUST), [], now_ms)
 
 
@@ -465,24 +480,24 @@ def _store(
 ) -> bool:
     trust.check_crl(crl.latest)
     lowest = trust.lowest_crl_number(crl.issuer_sha256)
-    # A CRL that was copied here by hand and not loaded yet is unknown to the trust file. So we also
-    # merge with the CRLs on disk.
+    # An operator may have copied a newer CRL here by hand. Until that CRL is loaded, the trust file
+    # doesn't know its number. So we also merge with the CRLs on disk.
     stored = files.crls_of(path, crl.issuer)
     known = [each for each in (*stored, *crl.parts) if each.number >= lowest]
     (merged,) = crl_merge.merge((each for each in used if each.number >= lowest), known, now_ms)
     _set_aside(path, merged.set_aside)
     if merged.der != crl.der and any(merged.der == each.der for each in stored):
         return False
-    # Write the CRL before noting its number. If we crashed with only the number stored, every later
-    # start would refuse the CRL on disk as a rollback. A missing number is harmless: the next start
-    # notes it.
+    # Write the CRL before recording its number in the trust file. If we crashed with only the
+    # number stored, every later start would refuse the CRL on disk as a rollback. A missing number
+    # is harmless: the next start records it.
     files.write_crls(path, merged)
     trust.note_crl(merged)
     return True
 
 
 def _set_aside(path: Path, crls: Sequence[RevocationList]) -> None:
-    """Add CRLs of one CA to those that are set aside in the directory `path`."""
+    """Add CRLs of one CA to the file of stored but unused CRLs in the directory `path`."""
     if not crls:
         return
     ders = files.read_crls(path, POSTDATED_CRL)
@@ -494,7 +509,7 @@ def _set_aside(path: Path, crls: Sequence[RevocationList]) -> None:
 
 
 def _is_mount(path: Path) -> bool:
-    """Return whether `path` can't be written, or is laid out for a mount."""
+    """Return whether `path` can't be written, or has the layout of a Kubernetes Secret."""
     return (
         not os.access(path, os.W_OK)
         or not path.stat().st_mode & stat.S_IWUSR  # for root, `os.access` ignores the mode
@@ -532,10 +547,10 @@ def _in_use(path: Path) -> tuple[Path, x509.Certificate]:
 
 
 def _rank(certificate: x509.Certificate) -> tuple[bool, bool, int, int]:
-    """Return a sort key that ranks the certificates of one key, the best highest.
+    """Return a sort key for choosing among certificates for the same key. The best sorts highest.
 
-    A valid certificate is best. Next is an expired one, which can still request its renewal, and
-    last is one that is not valid yet. Among equals, the newer certificate wins.
+    A valid certificate is best. Next is an expired one, with which the client can still ask for a
+    renewal, and last is one that is not valid yet. Among equals, the newer certificate wins.
     """
     (begin_ms, end_ms), now_ms = dates.validity_ms(certificate), clock.now_ms()
     return begin_ms <= now_ms, end_ms >= now_ms, begin_ms, end_ms

@@ -78,8 +78,8 @@ def create(
     """Make the identity `name` in the new directory `path`, certified by `authority`.
 
     The certificate lasts `lifetime` seconds, or the CA's default. The keys are encrypted if there
-    is a `passphrase`, and the keys that `plan` names are on a token. Raises `FileExistsError` if
-    `path` exists, and `AuthorityError` as `Authority.issue_client` does.
+    is a `passphrase`, and `plan` says which keys to keep on a hardware token. Raises
+    `FileExistsError` if `path` exists, and `AuthorityError` as `Authority.issue_client` does.
     """
     suite = suite or fips.default_suite()
     settings = IdentitySettings(names.check_issuable(name), url, server_name, suite.name)
@@ -115,8 +115,9 @@ def request(
 ) -> bytes:
     """Make the identity `name` in the new directory `path`, without its certificate.
 
-    Returns the request (PEM) for the CA to sign. If `plan` puts the certificate's key on a token, a
-    second request for a TLS-only certificate follows it. Raises `FileExistsError`.
+    Returns the request (PEM) for the CA to sign. If `plan` puts the certificate's key on a hardware
+    token, which TLS can't use, the text also has a second request, for a TLS-only certificate.
+    Raises `FileExistsError` if `path` exists.
     """
     suite = suite or fips.default_suite()
     settings = IdentitySettings(names.check_issuable(name), "", "", suite.name)
@@ -181,8 +182,8 @@ def answer(
 ) -> bytes:
     """Return the CA's answer to a request or a renewal: the identity's public files in one bundle.
 
-    `second` is the TLS-only certificate, if any. `rotation` is the key schedule that a new identity
-    adopts with its first certificate.
+    `second` is the separate certificate for TLS, if the identity has one. `rotation` is the key
+    rotation schedule that a new identity adopts with its first certificate.
     """
     name = names.client_id_of(certificate)
     settings = IdentitySettings(name, url, server_name, rotation=rotation)
@@ -191,9 +192,7 @@ def answer(
 
 
 def renew(path: Path, *, authority: Authority, now_ms: int) -> RenewedCertificates:
-    """Renew the certificate of the identity in `path`, and its TLS-only certificate if it
-    has one.
-    """
+    """Renew the certificate of the identity in `path`, and its TLS-only certificate if any."""
     name = IdentitySettings.read(path).name
     certificate = authority.issue_client(name, _own_public_key(path), now_ms=now_ms)
     second = None
@@ -230,20 +229,21 @@ def renew_elsewhere(name: str, *, authority: Authority, now_ms: int) -> RenewedC
 def renew_with_new_key(
     path: Path, *, authority: Authority, now_ms: int, passphrase: str | None
 ) -> RenewedCertificates:
-    """Give the identity in `path` a new certificate, certificate key and sealing key.
+    """Give the identity in `path` a new certificate with a new key, and a new decryption key.
 
     The new keys are encrypted with the same passphrase.
 
-    Every client that pinned the old key must run ``ciphermq keys trust``. Raises `UsageError` if
-    that key is on a token, or a token decrypts its file.
+    Other clients remember the old certificate key, and each must run ``ciphermq keys trust`` to
+    accept the new one. Raises `UsageError` if the old key is on a hardware token, or if a token
+    decrypts its file.
     """
     settings = IdentitySettings.read(path)
     name = settings.name
     secret = _secret_for_new_key(path, settings, passphrase)
     key = keyfile.new_key(KEY_CURVE)
-    # Rotate the sealing key first, because that fails if the sealing keys were moved to a mount's
-    # state directory. Failing later would be worse: once the CA has certified a new key, it no
-    # longer renews the key in use.
+    # Replace the decryption key first, because that step fails if those keys were moved to the
+    # state directory of a read-only identity. Failing later would be worse: once the CA has
+    # certified a new key, it no longer renews the key in use.
     _rotate_sealing_key(path, settings, secret)
     certificate = authority.issue_client(name, key.public_key(), now_ms=now_ms, replace=True)
     disk.remove_temporaries(path, files.KEY)
@@ -255,9 +255,9 @@ def renew_with_new_key(
 
 
 def _rotate_sealing_key(path: Path, settings: IdentitySettings, secret: bytes | None) -> None:
-    """Make a new sealing key, because a thief of the certificate's key may have the current one.
+    """Make a new decryption key, because a thief of the certificate's key may have the current one.
 
-    An identity with a token keeps its sealing key, because a key on a token can't be copied.
+    An identity with a hardware token keeps its key, because a key on a token can't be copied.
     """
     suite = Suite.P256 if fips.active() else Suite[settings.suite]
     if settings.rotation is not None:
@@ -282,8 +282,7 @@ def _secret_for_new_key(
 
 
 def export(path: Path, passphrase: str | None = None, cost: Cost = STRONG) -> bytes:
-    """Encode the identity in `path` as the text of one file, encrypted with `passphrase` if there
-    is one.
+    """Return the identity in `path` as one file's text, encrypted if there is a `passphrase`.
 
     Keys that are already encrypted stay encrypted with the identity's own passphrase.
     """
@@ -315,7 +314,8 @@ def install_certificate(
 ) -> x509.Certificate:
     """Install a CA's answer into the identity in `path`, which made the request.
 
-    With `dedicated`, also set the identity's `dedicated_issuer`.
+    With `dedicated`, also turn on the identity's setting `dedicated_issuer`, which says that its CA
+    issues certificates only for this message queue.
 
     Raises `CertificateError` if the answer is for another name or key, or comes from another CA
     than the identity already trusts. An answer must not be able to change the trusted CA.
@@ -367,7 +367,7 @@ def install_certificate(
 
 
 def _scheduled(settings: IdentitySettings, rotation: RotationSettings | None) -> IdentitySettings:
-    """Add a key schedule, unless the identity has one or its sealing key is on a token."""
+    """Add a key rotation schedule, unless the identity has one or decrypts with a token."""
     if settings.rotation is not None or settings.custody == files.PKCS11:
         return settings
     return msgspec.structs.replace(settings, rotation=rotation)
@@ -398,7 +398,7 @@ def _undone_on_failure(plan: TokenPlan | None) -> AbstractContextManager[None]:
 
 
 class RenewedCertificates(NamedTuple):
-    """A client's new certificate, and the second one for TLS alone, if it has one."""
+    """A client's new certificate, and its separate certificate for TLS if it has one."""
 
     certificate: x509.Certificate
     second: x509.Certificate | None = None
@@ -411,7 +411,9 @@ class _Made(NamedTuple):
     key: ec.EllipticCurvePrivateKey
     """The certificate's private key."""
     tls_key: ec.EllipticCurvePrivateKey | None
-    """The key of the TLS-only certificate, or None unless `key` is on a token."""
+    """The key of the separate certificate for TLS. It is None unless `key` is on a hardware token,
+    which TLS can't use.
+    """
 
 
 def _write_keys(
@@ -540,20 +542,23 @@ def _public_parts(
     return parts
 
 
-# An identity whose certificate's key is on a token has two certificates of one name, since Python's
-# TLS can't use a key on a token. The first, whose key never leaves the token, signs batches and key
-# records. The second, whose key is in a file, only connects. It lacks the signing usage, so an
-# attacker who steals the file can neither seal in the owner's name nor register another key for it.
+# Python's TLS can't use a key on a hardware token. So an identity whose certificate's key is on a
+# token has two certificates with the same name. The first, whose key never leaves the token, signs
+# batches and key records. The second, whose key is in a file, is only for TLS. It lacks the signing
+# usage, so an attacker who steals the file can neither sign messages in the owner's name nor
+# register another key for the owner.
 #
-# Both are requested together. The first request names the second's key in an attribute, and so
-# vouches for it: the CA's operator still compares one fingerprint.
+# Both certificates are requested together. The first request names the second certificate's key in
+# an attribute, and so vouches for it. The CA's operator therefore needs to compare only one
+# fingerprint.
 
 
 def certificate_request(
     name: str, key: ec.EllipticCurvePrivateKey, tls_key: ec.EllipticCurvePrivateKey | None
 ) -> bytes:
-    """Return the request of client `name` (PEM) for its `key`, followed by a second one for TLS
-    alone if there is a `tls_key`.
+    """Return the certificate request (PEM) of the client `name` for its `key`.
+
+    If there is a `tls_key`, a second request, for a TLS-only certificate, follows the first.
     """
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject)
@@ -572,8 +577,7 @@ def _checked_companion(
     settings: IdentitySettings,
     authorities: Sequence[bytes],
 ) -> x509.Certificate | None:
-    """Return the answer's TLS-only certificate, after checking its usage and that it is for our
-    key.
+    """Return the TLS-only certificate in the CA's answer, after checking its usage and its key.
 
     Returns None if the identity needs no such certificate. Raises `CertificateError` if it needs
     one and the answer has none.
@@ -603,9 +607,7 @@ def _checked_companion(
 
 
 def _tls_public_key(path: Path) -> object:
-    """Return the public key of the TLS-only certificate or its request. This needs no
-    passphrase.
-    """
+    """Return the public key of the TLS-only certificate or of its request, without a passphrase."""
     try:
         if (path / files.TLS_CERTIFICATE).exists():
             return files.read_certificate(path, files.TLS_CERTIFICATE).public_key()

@@ -1,4 +1,4 @@
-"""The files of an identity, and functions for those that hold no secret.
+"""The layout of an identity's directory, and functions for its files that hold no secret.
 
 ::
 
@@ -9,15 +9,15 @@
     key.wrapped             instead of key.pass: that password, encrypted for a hardware token
     tls-cert.pem  -key.pem  a second pair, only for TLS, if the key of cert.pem is on a token
     ca.crt    crl.pem       trusted CAs, and CRLs
-    sealing/                the keys that messages are sealed to
+    sealing/                the keys that messages are sealed (encrypted) to
     one_x/                  the key that messages of CipherMQ 1.x are sealed to, if it accepts any
     groups/                 the newest record of each group that it owns, confirmed or not
     trust.json              the certificate keys and key versions seen of other clients
-    audit-heads.json        the heads seen of each broker's audit trail
+    audit-heads.json        the latest hashes seen of each broker's audit trail
     request.pem             the certificate request, until the certificate is installed
 
-Files with secrets are 0600 in a directory of 0700. If that is read-only, what changes is in a state
-directory: see `ciphermq.client.identity.directory`.
+Files with secrets have mode 0600, in a directory with mode 0700. If the directory is read-only,
+changed files go to a separate state directory: see `ciphermq.client.identity.directory`.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ LOCK: Final = ".lock"
 _FIRST_KEYS: Final = ("name", "url", "server_name", "suite")
 
 MAX_RETENTION_DAYS: Final = 1000  # limit
-"""The longest retention of a rotation schedule, in days. A group's record must be able to hold one
-former key for each day.
+"""The longest time for which a rotation schedule may keep old keys, in days. The limit exists
+because a group's record must be able to hold one former key for each of those days.
 """
 
 FILES: Final = "files"
@@ -88,11 +88,13 @@ class V1IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     """``[one_x]`` in ``identity.toml``: the settings for messages of CipherMQ 1.x.
 
     They say whether the identity accepts such messages, which anybody can forge, and how its 1.x
-    peers seal them.
+    peers encrypt them.
     """
 
     dialect: str
-    """A `SessionSeal` value. There is no default, because the two dialects are incompatible."""
+    """How 1.x peers encrypt a message's session key, as a `SessionSeal` value. There is no default,
+    because the two ways are incompatible.
+    """
     enabled: bool = False
     """Whether 1.x messages are opened. Otherwise they are dead-lettered."""
     cipher: str = PayloadCipher.CHACHA20_POLY1305.value
@@ -134,15 +136,18 @@ class TokenSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RotationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``[rotation]`` in ``identity.toml``: the schedule for replacing and deleting sealing keys.
+    """``[rotation]`` in ``identity.toml``: when decryption keys are replaced and deleted.
 
-    A key's age counts from the beginning of the period in which it is used.
+    Each key is the current one for a period of `every_days`. A key's age counts from the beginning
+    of its period.
     """
 
     every_days: int = 7
     """For how many days each key is the current one."""
     offline_days: int = 14
-    """For how many days senders can reach the identity while none of its clients is connected."""
+    """For how many days others can keep sending to this identity while none of its clients is
+    connected.
+    """
     retention_days: int = 30
     """The age in days at which a key is deleted."""
     max_retention_days: int | None = None
@@ -170,7 +175,7 @@ class RotationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def record_days(self) -> int:
-        """The age at which a key's last record expires."""
+        """A key's age in days when its last key record expires, and senders stop using it."""
         return self.every_days + self.offline_days
 
     @property
@@ -206,18 +211,20 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The name that the broker's certificate must have, or empty for the host in `url`."""
     suite: str = DEFAULT_SUITE.name
     custody: str = FILES
-    """Where new sealing keys are stored: ``files``, or ``pkcs11``, the hardware token of
-    ``[token]``.
+    """Where new decryption keys are stored: ``files``, or ``pkcs11`` for the hardware token that
+    the section ``[token]`` names.
     """
     token: TokenSettings | None = None
     one_x: V1IdentitySettings | None = None
     rotation: RotationSettings | None = None
     crl_number_in_batches: bool | None = None
-    """Whether each batch carries the number of this identity's CRL, or None to let the CRL
-    decide.
+    """Whether each batch carries the number of the sender's CRL, so that receivers notice if their
+    own CRL is older. With None, a flag in the CRL decides.
     """
     numbering: bool | None = None
-    """Whether messages are numbered so that receivers notice gaps, or None to let the CA decide."""
+    """Whether messages are numbered, so that receivers notice missing ones. With None, an extension
+    in the CA's certificate decides.
+    """
     dedicated_issuer: bool = False
     """Whether the identity's CAs issue certificates only for this message queue. If so, every
     client certificate may sign, no CRL is needed, and a client's certificate key may change.
@@ -225,11 +232,18 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def signs_on_token(self) -> bool:
-        """Whether the certificate's key is on the token; then TLS has a second certificate."""
+        """Whether the certificate's key is on the hardware token.
+
+        If so, the identity has a second certificate for TLS.
+        """
         return self.token is not None and self.token.signing_id is not None
 
     def numbers_messages(self, authorities: Iterable[x509.Certificate]) -> bool:
-        """Return whether the identity numbers its messages. Its own setting overrides its CAs'."""
+        """Return whether the identity numbers its messages, so that receivers notice gaps.
+
+        The identity's own setting decides. Without one, all of its CAs' certificates must ask for
+        numbering.
+        """
         if self.numbering is not None:
             return self.numbering
         return all(
@@ -238,7 +252,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def sends_number_of(self, crl: RevocationList) -> bool:
-        """Return whether the identity's batches carry this CRL's number."""
+        """Return whether the batches that this identity sends carry the number of `crl`."""
         chosen = self.crl_number_in_batches
         return crl.number_in_batches if chosen is None else chosen
 
@@ -326,7 +340,7 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _check_names(values: dict[str, Any]) -> None:
-    """Raise `ValueError` for an unknown setting, or one on the wrong side of a section's header."""
+    """Raise `ValueError` for an unknown setting, or a setting that is in the wrong section."""
     known = IdentitySettings.__struct_fields__
     for key in values:
         if key in RotationSettings.__struct_fields__:
@@ -435,7 +449,7 @@ def read_ca_certificates(directory: Path) -> tuple[bytes, ...]:
 
 
 def read_crls(directory: Path, name: str = CRL) -> tuple[bytes, ...]:
-    """Return the CRLs in ``crl.pem``, or in the file `name`, DER; none when the file is missing."""
+    """Return the CRLs (DER) in ``crl.pem`` or in the file `name`, or () if it is missing."""
     path = directory / name
     try:
         return pem.blocks("X509 CRL", path.read_bytes()) if path.exists() else ()
@@ -444,9 +458,7 @@ def read_crls(directory: Path, name: str = CRL) -> tuple[bytes, ...]:
 
 
 def crls_of(directory: Path, authority: x509.Certificate) -> list[RevocationList]:
-    """Return the CRLs in ``crl.pem`` that `authority` has signed, or none if the file is
-    damaged.
-    """
+    """Return the CRLs in ``crl.pem`` that `authority` has signed, or [] if it is unreadable."""
     with suppress(IdentityError):
         return crl_file.signed_by(read_crls(directory), [authority])
     return []

@@ -1,9 +1,10 @@
 """The groups that an identity owns: the newest record of each, in the identity's directory.
 
+A group's signed record lists its members, and holds the group's key, encrypted for each of them.
 The owner changes a group by deriving the next record from the newest one. The owner stores that
 record here, so that a broker can't make it start from an older record, and so that it can register
-the record again if the broker loses it. The records hold no secret in the clear: the owner is a
-member, and decrypts them like any other member.
+the record again if the broker loses it. The files hold no secret in the clear: the owner is a
+member, and decrypts the group's key like any other member.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ _GROUP_LABEL: Final = "CIPHERMQ GROUP RECORD"
 class GroupFiles:
     """The records of the groups that `owner` owns.
 
-    They are in `directory`, which is created with the first record, and among the `mounted` files
-    of a read-only identity.
+    They are in `directory`, which is created with the first record. A read-only identity may have
+    more records in its mount, whose files `mounted` returns.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class GroupFiles:
         return {name: armour(_GROUP_LABEL, data) for name, data in records.items() if data}
 
     def own_keys(self) -> set[bytes]:
-        """Return the ids of the owner's sealing keys that open these records."""
+        """Return the ids of the owner's private keys that are needed to decrypt these records."""
         found = set()
         for group in self.names():
             data = self.read(group)

@@ -1,6 +1,6 @@
-"""An open identity on a client's machine: its name, its broker's address, and its keys.
+"""A loaded identity on a client's machine: its name, its broker's address, and its keys.
 
-Its files are in `ciphermq.client.identity.files`. Loading reads files and, with a passphrase, takes
+`ciphermq.client.identity.files` lists its files. Loading reads files and, with a passphrase, takes
 half a second: don't do it in an event loop's thread.
 """
 
@@ -55,7 +55,8 @@ if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.token import Token
 
 KEY_RECORD_LIFETIME: Final = 365 * limits.DAY  # limit
-"""How long others can send to a client that is offline.
+"""How long a client's key record is valid, and so how long others can send to it while it is
+offline.
 
 A key record also expires with its certificate.
 """
@@ -82,9 +83,10 @@ class Identity:
     hardware token, so call them outside of an event loop's thread.
 
     Args:
-        path: The identity's directory. If it is read-only, or $CIPHERMQ_STATE_HOME is set, all that
-            changes is kept in a state directory.
-        secret: The password of its key files, which `load` derives; None if they are not encrypted.
+        path: The identity's directory. If it is read-only, or $CIPHERMQ_STATE_HOME is set, files
+            that change are kept in a separate state directory.
+        secret: The password of its key files, which `load` gets by using the passphrase or the
+            token, or None if the files are not encrypted.
         token: The hardware token with the keys that are not in files.
 
     Attributes:
@@ -103,7 +105,8 @@ class Identity:
         self.directory = IdentityDirectory(path)
         self.state = self.directory.state
         with suppress(IdentityNotWritten):
-            # Some uses need no state directory, and `warnings` reports the failure.
+            # Some operations need no state directory, so this is not an error yet. `warnings`
+            # reports the problem.
             self.directory.make_state()
         self.trust = self.directory.trust()
         self.trust.follows_keys = self.settings.dedicated_issuer
@@ -145,8 +148,9 @@ class Identity:
         self._secret = secret
         self._token = token
         self._outdated: tuple[tuple[bytes, ...], set[bytes]] | None = None
-        """The outdated CAs and CRLs that are on disk because a newer CRL could not be stored, or
-        None if the disk is up to date.
+        """The CA certificates and CRLs that were on disk when a newer CRL could not be stored, or
+        None if the disk is up to date. `refresh` uses this to tell those outdated files from new
+        ones.
         """
 
     @classmethod
@@ -205,17 +209,17 @@ class Identity:
 
     @property
     def suite(self) -> Suite:
-        """The cryptographic suite of new sealing keys."""
+        """The cipher suite of the decryption keys that this identity makes from now on."""
         return Suite.P256 if fips.active() else Suite[self.settings.suite]
 
     @property
     def keyring(self) -> Keyring:
-        """The current and the former sealing keys, which open what was sealed to this identity."""
+        """The current and former sealing keys: the private keys that decrypt received messages."""
         return self.keys.keyring
 
     @property
     def current_key(self) -> Opener:
-        """The sealing key that others should seal to."""
+        """The sealing key whose public half others should encrypt their messages to."""
         return self.keys.current
 
     @cached_property
@@ -249,10 +253,13 @@ class Identity:
     def _merge_set_aside(
         self, verifier: ChainVerifier, on_disk: tuple[tuple[bytes, ...], set[bytes]]
     ) -> bool:
-        """Merge the stored CRLs that are set aside; return whether anything has changed."""
+        """Give `verifier` the stored but unused CRLs, such as those dated in the future.
+
+        Return whether the verifier's CRLs have changed.
+        """
         changed = verifier.merge(self.directory.set_aside_crls(), clock.now_ms())
         if changed and {crl.der for crl in verifier.revocation_lists} != on_disk[1]:
-            # A set-aside CRL has come into use, but could not be stored.
+            # One of those CRLs has now come into use, but could not be stored as the current CRL.
             self._outdated = on_disk
         return changed
 
@@ -263,8 +270,9 @@ class Identity:
     def refresh(self) -> bool:
         """Reload the certificate, its key, the CAs and the CRLs, if they have changed on disk.
 
-        A mounted identity's sealing keys are reloaded too. If a file can't be loaded, its previous
-        content stays in use. A connected client calls this method by itself.
+        If the identity is a read-only mount, its decryption keys are reloaded too. If a file can't
+        be loaded, its previous content stays in use. A connected client calls this method by
+        itself.
 
         Returns:
             Whether anything had changed.
@@ -283,8 +291,8 @@ class Identity:
                 raise CertificateError(
                     f"the certificate {self.path / files.CERTIFICATE} is not of {self.name!r}"
                 )
-            # A new certificate key comes with a new sealing key, because a thief may have the old
-            # one. So we reload the sealing keys too.
+            # When an identity gets a new certificate key, it also gets a new decryption key,
+            # because a thief may have the old one. So we reload those keys too.
             self.keys.reload()
             self.signer = self._signer(certificate, self._secret, self._token)
             self.certificate = certificate
@@ -316,7 +324,8 @@ class Identity:
             now_ms: The current time, in milliseconds since 1970.
 
         Returns:
-            The time in milliseconds until which the result holds, unless something is renewed.
+            The time until which the certificate needs no new check, in milliseconds since 1970,
+            unless the certificate or a CRL is replaced earlier.
 
         Raises:
             CertificateError: The certificate is expired, revoked or not trusted. The message says
@@ -343,7 +352,8 @@ class Identity:
             raise CertificateError(f"{error}: {self._renewal}") from error
         except RevocationListStale:
             pass
-        # TLS allows no clock skew, so we check the TLS certificate's expiry without any.
+        # The check above tolerates some clock skew, but TLS tolerates none. So we check the TLS
+        # certificate's expiry again, exactly.
         end_ms = dates.to_ms(self._tls_certificate.not_valid_after_utc)
         if now_ms > end_ms:
             raise CertificateError(
@@ -369,7 +379,8 @@ class Identity:
         if (held := self.settings.token) is not None and held.signing_id is not None:
             key_ids.append(held.signing_id)
         if key_ids:
-            # A session caches the keys that it has found, so it would not notice a removed token.
+            # The token's session caches the keys that it has found, so the key checks below would
+            # not notice that the token was removed.
             self._token.check_present()
         for key_id in key_ids:
             self._token.check_private(key_id)
@@ -428,7 +439,9 @@ class Identity:
         return self.directory.between_swaps(make)
 
     def key_record(self, now_ms: int) -> bytes:
-        """Return the key record to register: the last one while it is valid, else a new one.
+        """Return the key record (this client's signed public key) to register with the broker.
+
+        That is the last record while it is still valid and current, and otherwise a new one.
 
         Args:
             now_ms: The current time, in milliseconds since 1970.
@@ -447,19 +460,19 @@ class Identity:
             return last
 
     def _check_seed(self) -> None:
-        """Raise `IdentityError` if a mount has a new certificate key but still the old seed.
+        """Raise `IdentityError` if a read-only identity has a new certificate key but its old seed.
 
-        That can happen because the seed is in the state directory. With a dedicated issuer there is
-        no check, because the certificate key changes at each renewal.
+        The seed is the secret from which scheduled decryption keys are derived, and a thief of the
+        old certificate key may have it too. It is in the state directory, so updating the mount
+        doesn't replace it. With the setting `dedicated_issuer` there is no check, because the
+        certificate key then changes at each renewal.
         """
         keys = self.scheduled_keys
         if keys is not None and self.directory.mounted and not self.settings.dedicated_issuer:
             keys.check_new_seed(self.certificate)
 
     def _is_still_valid(self, record: bytes, now_ms: int) -> bool:
-        """Return whether `record` is valid, and matches the current sealing and certificate
-        keys.
-        """
+        """Return whether `record` is valid, and names our current sealing and certificate keys."""
         try:
             verified = key_records.verify(
                 record, expected_client=self.name, verifier=self.verifier, now_ms=now_ms
@@ -472,7 +485,8 @@ class Identity:
     def make_key_record(self, now_ms: int, *, after: int = 0) -> bytes:
         """Sign a new record of the current key, valid for a year or until the certificate expires.
 
-        With a rotation schedule, it expires `offline_days` after the key's period at the latest.
+        If the identity rotates its keys on a schedule, the record expires at the latest
+        `offline_days` after the end of the key's period.
 
         Args:
             now_ms: The current time, in milliseconds since 1970.
@@ -487,10 +501,11 @@ class Identity:
         return self.keys.new_record(self.signer, self.name, now_ms, end_ms, after=after)
 
     def rotate_key(self, now_ms: int) -> bytes:
-        """Make a new sealing key, without registering it as `Client.rotate_key` does.
+        """Make a new sealing (decryption) key. Unlike `Client.rotate_key`, don't register it.
 
         The former key is kept, since batches that were sealed to it may still arrive. With a
-        rotation schedule, this starts a new seed, which other copies of the identity lack.
+        rotation schedule, keys are derived from a secret seed. This call then makes a new seed,
+        which other copies of the identity lack.
 
         Args:
             now_ms: The current time, in milliseconds since 1970.
@@ -504,7 +519,8 @@ class Identity:
     def accept(self, record: bytes, client: str, now_ms: int) -> VerifiedRecord:
         """Verify a client's key record, and remember its version and certificate key.
 
-        The first certificate key that is seen of a client is trusted.
+        The first certificate key that this identity sees for a client is trusted (trust on first
+        use).
 
         Args:
             record: The signed key record.
@@ -550,8 +566,9 @@ class Identity:
     def _trust_itself(self, client: str, now_ms: int) -> None:
         """If `client` is this identity, trust its present certificate key, which may be new.
 
-        Otherwise the identity would refuse its own key record. Without that record, it can't tell a
-        key that a sender has invented from a key that it has lost.
+        Otherwise the identity would refuse its own key record after its certificate key has
+        changed. It needs that record when a batch names an unknown key, to tell whether the sender
+        has invented the key or this identity has lost it.
         """
         known = self.trust.known(client) if client == self.name else None
         if known is not None and not self.trust.allows(known, self._key_sha256):
@@ -571,8 +588,8 @@ class Identity:
 
         Raises:
             RevocationListStale: No trusted CA has signed it, or it is older than one seen before.
-            OSError: It can't be stored. It is in use all the same.
-            StoreError: The trust file can't be used. It is in use all the same.
+            OSError: It can't be stored. The CRL is used anyway.
+            StoreError: The trust file can't be used. The CRL is used anyway.
         """
         verifier = self.verifier
         crl = RevocationList(der, verifier.authorities)
@@ -631,8 +648,6 @@ class Identity:
         )
 
     def _record_end(self, now_ms: int) -> int:
-        """Return when a new key record expires. It must not outlive the certificate that
-        signs it.
-        """
+        """Return when a new key record expires: not later than the certificate that signs it."""
         end_ms = dates.to_ms(self.certificate.not_valid_after_utc)
         return max(now_ms + 1, min(now_ms + KEY_RECORD_LIFETIME * 1000, end_ms))

@@ -28,8 +28,9 @@ def user_directory() -> Path:
 def find(selector: str | None, home: Path) -> Path:
     """Return the directory of the identity that `selector` selects: a path, a name, or None.
 
-    A name is looked up in the deployment `home`, and then in `user_directory`. None selects the
-    only identity there is. Raises `IdentityNotFound` or `UsageError`, which say where we looked.
+    A name is looked up in the deployment's directory, `home`, and then in `user_directory`. None
+    selects the only identity there is. Raises `IdentityNotFound` or `UsageError`, which say where
+    we looked.
     """
     if selector is None:
         return _only_one(home)
@@ -69,14 +70,15 @@ def _how_to_make(selector: str, home: Path) -> str:
 
 
 def find_for_client(selector: str | None, home: Path | None) -> Path:
-    """Do what `find` does, but a name may also be that of the identity in ``CIPHERMQ_IDENTITY``.
+    """Like `find`, but a name may also select the identity that ``CIPHERMQ_IDENTITY`` gives.
 
     This lets a program that names its identity also run in production, where the identity is a
     mounted directory.
 
-    `home` is the deployment that the user has named, or None for the deployment in the current
-    directory. Development leaves a deployment there, and ``COPY . .`` carries it into production.
-    So the variable takes precedence over that deployment, but not over one that the user has named.
+    `home` is the deployment directory that the user has named, or None for the default one in the
+    current directory. Development leaves a deployment with its own identities there, and a
+    Dockerfile's ``COPY . .`` carries it into production. So the environment variable takes
+    precedence over the default deployment, but not over one that the user has named.
     """
     if home is None:
         home = Path() if Path("ca").is_dir() else Path("ciphermq")
@@ -91,7 +93,7 @@ def find_for_client(selector: str | None, home: Path | None) -> Path:
 
 
 def _from_variable(name: str | None, home: Path) -> Path | None:
-    """Return the directory in ``CIPHERMQ_IDENTITY``, or None unless its identity has this name."""
+    """Return the directory in ``CIPHERMQ_IDENTITY`` if its identity is `name`, or else None."""
     variable = os.environ.get("CIPHERMQ_IDENTITY")
     if not variable or name is None or name == variable:
         return None

@@ -1,7 +1,8 @@
 """The trust file of a read-only identity, merged from its mount and its state directory.
 
-The operator decides what is in the mount, so its pins win. The state adds the pins of other
-clients, and higher versions and CRL numbers.
+The trust file remembers the certificate key that is trusted for each other client (its *pin*). The
+operator decides what is in the mount, so the mount's pins win. The state directory adds pins for
+further clients, and higher record versions and CRL numbers.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ _log = get_logger("client")
 
 
 class MountedTrust(TrustFile):
-    """The client `owner`'s writable trust file at `path`, merged with a read-only one,
-    `mounted`.
+    """The writable trust file at `path`, merged with the read-only trust file `mounted`.
+
+    Both belong to the client `owner`.
     """
 
     def __init__(self, path: Path, mounted: Path, owner: str) -> None:
@@ -33,8 +35,8 @@ class MountedTrust(TrustFile):
         self._mounted = TrustFile(mounted)
         self._owner = owner
         self._unsaved: TrustContent | None = None
-        """The versions and CRL numbers that could not be written to the state directory, or
-        None.
+        """The record versions and CRL numbers that could not be written to the state directory, or
+        None if everything is stored.
         """
 
     def _change(self, change: Callable[[TrustContent], T]) -> T:
@@ -54,8 +56,8 @@ class MountedTrust(TrustFile):
         """Apply `change` in memory only, because the state directory can't be written.
 
         A newer record of a known client is accepted, because refusing it would not make the older
-        record safer. A new pin is refused: it would be lost at each restart, and the broker could
-        then choose the key again.
+        record safer. Trusting (pinning) a new certificate key is refused: the pin would be lost at
+        each restart, and the broker could then present another key for that client.
         """
         content = self.read()
         before = self._pins(content)
@@ -88,15 +90,17 @@ class MountedTrust(TrustFile):
 
     def _read_mounted(self) -> TrustContent:
         mounted = self._mounted.read()
-        # The owner's key is the one in the mount's certificate. The mount's pin for the owner may
-        # be for a former key, so we ignore it.
+        # This identity's own key is always the one in the mount's certificate. The mount's trust
+        # file may have an entry for this identity with a former key, so we ignore that entry.
         mounted.clients.pop(self._owner, None)
         return mounted
 
     def _write(self, content: TrustContent) -> None:
-        """Write `content` without the mount's 1.x keys, so that removing one there takes effect.
+        """Write `content` to the state directory, leaving out the 1.x keys that the mount trusts.
 
-        Raises `UsageError` if `content` contradicts one of the mount's pins.
+        If they were copied, removing such a key from the mount would have no effect.
+
+        Raises `UsageError` if `content` trusts another key for a client than the mount does.
         """
         mounted = self._read_mounted()
         changed = self._conflicts(content, mounted)
@@ -113,7 +117,10 @@ class MountedTrust(TrustFile):
             self._unsaved = None
 
     def _pins(self, content: TrustContent) -> tuple[dict[str, tuple[str, bool]], dict[str, str]]:
-        """Return the pins of other clients, and the 1.x pins. Groups use their owner's pin."""
+        """Return the trusted certificate keys of other clients, and the trusted 1.x keys.
+
+        Groups are left out, because a group's record is checked against its owner's key.
+        """
         pins = {
             name: (known.pin, known.by_hand)
             for name, known in content.clients.items()

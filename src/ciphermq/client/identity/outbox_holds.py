@@ -1,9 +1,9 @@
-"""Records which of an identity's scheduled keys the rows of its Outboxes may need.
+"""Records which old decryption keys an identity's Outboxes may still need for their rows.
 
-Any process of an identity may delete old keys, and most processes know nothing of the identity's
-Outboxes. So each Outbox has a file in ``outboxes/`` with the day of the oldest key that it needs. A
-process with access to the Outbox moves that day forward. If no process does, the keys are kept
-until they reach the maximum retention.
+If an identity rotates its keys on a schedule, any of its processes may delete old keys, and most
+processes know nothing of the identity's Outboxes. So each Outbox has a file in ``outboxes/`` with
+the day of the oldest key that it needs. A process with access to the Outbox moves that day forward.
+If no process does, the keys are kept until they reach the maximum retention.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ OUTBOXES: Final = "outboxes"
 
 
 class OutboxHold(msgspec.Struct, frozen=True):
-    """States that the Outbox at `place` needs the keys from `day` on.
+    """A note that the Outbox at `place` needs the identity's keys from `day` on.
 
-    Day 0 includes the key files from before the rotation schedule.
+    Days count from 1970. Day 0 means all keys, including the key files from before the identity had
+    a rotation schedule.
     """
 
     place: str
@@ -33,13 +34,13 @@ class OutboxHold(msgspec.Struct, frozen=True):
 
 
 def hold_file(keys: SealingKeys, place: str) -> Path:
-    """Return the file for the Outbox at `place`."""
+    """Return the path of the file that says which keys the Outbox at `place` needs."""
     name = hashlib.sha256(place.encode(errors="replace")).hexdigest()[:16]
     return keys.directory.parent / OUTBOXES / f"{name}.json"
 
 
 def read_hold(path: Path) -> OutboxHold:
-    """Read a hold file. If it is unreadable, return a hold on all keys."""
+    """Read which keys an Outbox needs. If the file is unreadable, assume that it needs all."""
     try:
         text = disk.read_private(path, limit=limits.MAX_KEY_FILE)
         return msgspec.json.decode(text, type=OutboxHold)
@@ -48,7 +49,7 @@ def read_hold(path: Path) -> OutboxHold:
 
 
 def write_hold(keys: SealingKeys, place: str, day: int) -> None:
-    """Store the day for the Outbox at `place`, if it has changed."""
+    """Record that the Outbox at `place` needs the keys from `day` on, if that has changed."""
     path, hold = hold_file(keys, place), OutboxHold(place.encode(errors="replace").decode(), day)
     if read_hold(path) != hold:
         disk.make_private_directory(path.parent)

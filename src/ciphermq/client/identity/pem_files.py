@@ -1,12 +1,11 @@
-"""Reads certificates of other CAs (a company's own, Vault, step-ca), which come as PEM
-files.
+"""Imports certificates from external CAs (a company's own, Vault, step-ca) as PEM files.
 
 An answer of ``ciphermq ca sign`` contains everything that an identity needs. Other CAs provide it
 in parts: a certificate with its chain, the CA's own certificate if that is not in the chain, its
 CRL, and the broker's address. Parts that an identity already has may be left out.
 
-The identity trusts the CA that issued the certificate, not the root above it: a root vouches
-for the clients of every department.
+The identity trusts the CA that issued the certificate, not the root CA above it. Trusting the root
+would admit the clients of every department of the company.
 """
 
 from __future__ import annotations
@@ -39,8 +38,7 @@ def is_pem(text: bytes) -> bool:
 def bundle_of(
     text: bytes, *, authority: bytes = b"", lists: bytes = b"", url: str = "", server_name: str = ""
 ) -> Bundle:
-    """Convert the files to an answer like that of ``ciphermq ca sign``, for
-    `enrol.install_certificate`.
+    """Convert an external CA's files to a `Bundle`, for `enrol.install_certificate`.
 
     `text` holds the client's certificate, followed by its chain. `authority` holds the CA's
     certificates, and `lists` the CRLs in PEM or DER. Raises `CertificateError` if the certificate
@@ -85,8 +83,8 @@ def make_identity(
 
     `passphrase` decrypts that key, and becomes the identity's passphrase.
 
-    The identity may exist already only if it has a dedicated issuer, which makes a new key at each
-    renewal. Its key is then replaced.
+    If the identity exists already, its key is replaced. That is allowed only with `dedicated` or
+    the setting `dedicated_issuer`, which are for CAs that make a new key at each renewal.
     """
     private = keyfile.read_key(key, passphrase.encode() if passphrase else None)
     certificate = x509.load_pem_x509_certificate(answered.files[layout.CERTIFICATE])
@@ -141,8 +139,7 @@ def _replace_key(
 
 
 def check_complete(answered: Bundle, path: Path, *, dedicated: bool = False) -> None:
-    """Raise `IdentityError` when the identity in `path` would lack a CRL or an
-    address."""
+    """Raise `IdentityError` if the identity in `path` would lack a CRL or the broker's URL."""
     has_crl = (path / layout.CRL).exists()
     if not answered.files[layout.CRL] and not has_crl and not dedicated:
         raise IdentityError(

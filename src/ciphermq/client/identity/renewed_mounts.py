@@ -1,6 +1,7 @@
-"""Writes the CA's newest certificates and CRL into the source directories of read-only mounts.
+"""Updates the certificates and the CRL in the directories that read-only mounts are made from.
 
-A process that starts with an empty state directory then finds valid files.
+A process that starts from such a mount then finds valid files, even if its writable state directory
+is empty.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ def _may_have_certificate(directory: Path) -> bool:
 def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = False) -> list[Path]:
     """Replace the certificates and the CRL in `directory` with newer ones; return those files.
 
-    If `doubts_clock` is set, the CRL's dates may be wrong, so the CRL is written only if it has a
-    new revocation. Keys, and the certificates of other CAs, are left alone. Raises `IdentityError`
-    or `OSError`.
+    `doubts_clock` says that the CA's clock may be wrong, and with it the CRL's dates. Then the CRL
+    is written only if it has a new revocation. Keys, and the certificates of other CAs, are left
+    alone. Raises `IdentityError` or `OSError`.
     """
     written = []
     with authority.newest_crl() as crl:
@@ -53,14 +54,15 @@ def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = Fals
                 written.append(path)
             elif dates.has_begun(newest, now_ms()) and not dates.has_begun(present, now_ms()):
                 # The mount's certificate is not valid yet: either it was issued while the clocks
-                # were ahead, or our clock is behind. We only add `newest` as a fallback, and let
-                # the holder's clock choose. Otherwise a broker could bring an older certificate
-                # back by confirming our wrong time.
+                # were ahead, or our clock is behind. We only add `newest` as a fallback, and the
+                # process that uses the mount chooses by its own clock. Otherwise a broker could
+                # bring an older certificate back by confirming our wrong time.
                 written += certificate_file.set_former(path, newest)
         stored = files.read_crls(directory) if found else ()
         before = files.crls_of(directory, authority.certificate)
-        # A mount gets only one CRL. So we write the CA's CRL only if merging it with the mount's
-        # CRL would add nothing to it.
+        # The directory gets only one CRL of this CA, so writing the CA's CRL replaces the old one.
+        # We do that only if the CA's CRL is the better of the two, and lacks none of the
+        # revocations that would apply after merging them.
         (merged,) = crl_merge.merge([crl], before, now_ms())
         is_whole = (merged.der, merged.serials) == (crl.der, crl.serials)
         is_new = found and crl.der not in stored and is_whole

@@ -1,8 +1,8 @@
-"""The sealing keys of an identity with ``[rotation]`` in its ``identity.toml``.
+"""The sealing (decryption) keys of an identity that has ``[rotation]`` in ``identity.toml``.
 
-The keys are derived from the identity's seeds (`ciphermq.crypto.keystore.seeds`), and only the
-seeds are stored. This machine's clock chooses the current key. That choice changes nothing on disk,
-so a wrong clock can't lose a key. Only `delete_before` deletes keys, and
+Each day has its own key, which is derived from a secret seed (`ciphermq.crypto.keystore.seeds`).
+Only the seeds are stored. This machine's clock chooses the current key. That choice changes nothing
+on disk, so a wrong clock can't lose a key. Only `delete_before` deletes keys, and
 `ciphermq.client.rotation.retention` decides when.
 
 The first seed is derived from the key that the identity had when it got its schedule. So existing
@@ -52,12 +52,12 @@ _MAX_DERIVED_DAYS: Final = limits.CA_LIFETIME // limits.DAY
 following it would keep the process busy for minutes.
 """
 _DAYS_AHEAD: Final = 400
-"""How many days ahead to search for a registered key. A copy of the identity whose clock was a year
-ahead may have deleted all earlier keys.
+"""How many days into the future to search for the key that another copy of this identity has
+registered. A copy whose clock was a year ahead may have deleted all keys before that one.
 """
 _RECORD_GRACE_MS: Final = 2 * 3_600_000
-"""Extra lifetime for a key record, because a client notices a new period only at its next hourly
-check.
+"""Extra lifetime for a key record. A client notices that the next key is due only at its hourly
+check, so the old record must last a little longer.
 """
 _CHECK_GAP_MS: Final = 50 * 60_000
 """The least time between two checks for keys to delete; a little less than the hourly interval."""
@@ -68,12 +68,15 @@ _log = get_logger("client")
 class _DerivedKey(NamedTuple):
     opener: FileOpener
     made_ms: int
-    """The `made_ms` of the `HeldSeed` from which the key was derived."""
+    """When the seed of this key was made (`HeldSeed.made_ms`). This also identifies the seed."""
     day: int
 
 
 class ScheduledKeys(SealingKeys):
-    """The derived keys of an identity, and the key files that it had before its schedule."""
+    """An identity's keys under a rotation schedule.
+
+    These are the keys derived from its seeds, and any key files from before it had the schedule.
+    """
 
     def __init__(
         self,
@@ -90,25 +93,26 @@ class ScheduledKeys(SealingKeys):
         check_place(directory)
         self.schedule = schedule
         self.held_groups: dict[str, bool] = {}
-        """For each group that this identity owns, whether its last rotation kept former keys beyond
-        their retention.
+        """For each group that this identity owns, whether the group's last key change had to keep
+        former keys that were due for deletion.
         """
         self._seeds: Seeds
         self._derived: dict[KeySeed, _DerivedKey] = {}
         self._in_files: dict[bytes, None] = {}
         self._file_days: list[int] = []
-        """For each key file from before the schedule, the last day on which senders sealed
-        to it.
+        """For each key file from before the rotation schedule, the last day on which senders may
+        have encrypted to that key.
         """
         self._last_derivation: tuple[tuple[HeldSeed, ...], int, int] | None = None
-        """The inputs of the last derivation (seeds, last day and step), so that it isn't
-        repeated.
+        """The inputs of the last key derivation (the seeds, the last day, and the step in days), so
+        that the same keys aren't derived again.
         """
         sealing = directory.state / files.SEALING
         if not (sealing / SEEDS).exists():
             certified_ms = dates.to_ms(directory.certificate().not_valid_before_utc)
-            # Start the seed well in the past, because another copy of the identity may have begun
-            # its schedule earlier, and this machine's clock may be ahead.
+            # A seed yields only the keys from its own day on. So start it well in the past: another
+            # copy of the identity may have begun its schedule earlier, and this machine's clock may
+            # be ahead.
             day = min(clock.now_ms(), certified_ms) // DAY_MS - schedule.limit_days
             _make_first_seed(sealing, secret, token, day)
         super().__init__(sealing, secret, token=token)
@@ -118,8 +122,8 @@ class ScheduledKeys(SealingKeys):
     def reload(self) -> None:
         """Update the keys to the current date and to the changes of other processes.
 
-        This derives a key for every day, not only for the scheduled days, because a copy of the
-        identity with another schedule may have registered any of them.
+        This derives the key of every day, not only of the days on which this schedule changes keys.
+        A copy of the identity with another schedule may have registered any of those keys.
         """
         self._follow(step=1)
 
@@ -212,27 +216,29 @@ class ScheduledKeys(SealingKeys):
         return next((key for key in found if key.opener.key_id == key_id), None)
 
     def lost(self) -> list[str]:
-        """Ids of the key files that are missing, and the seeds that FIPS 140 mode excludes."""
+        """Return the ids of missing key files, and a note for each seed that FIPS mode forbids."""
         suites = (each.seed.suite for each in self._seeds.held)
         return super().lost() + [f"a seed of {s.name}" for s in suites if not fips.allows(s)]
 
     # --- records --------------------------------------------------------------------------------
 
     def record(self, signer: Signer, client: str, now_ms: int, not_after_ms: int) -> bytes:
-        """See `SealingKeys.record`. A new period brings a new key, and so a new record."""
+        """See `SealingKeys.record`. Each rotation period has a new key, and so a new record."""
         self._load()
         end_ms = self._record_end(self._current, now_ms, not_after_ms)
         try:
             record = super().record(signer, client, now_ms, end_ms)
         except IdentityError as error:
-            # A full disk must not stop receivers when a new period begins. They can still derive
-            # every key, so we keep the last record while it is valid.
+            # The next key is due, but its record can't be written, as when the disk is full. That
+            # must not stop receivers. They can still derive every key, so we keep the last record
+            # while it is valid.
             last = self.last_record()
             if last is None or not self._is_still_valid(keyrecord.parse(last).record, now_ms):
                 raise
             _log.error("the sealing key can't be rotated: the last record stays", error=str(error))
             return last
-        # The first record of a derived key has just ended the use of the old key files.
+        # Signing a record of a derived key sets a time after which senders no longer use the old
+        # key files. So we read those times again.
         self._read_file_days()
         return record
 
@@ -258,10 +264,10 @@ class ScheduledKeys(SealingKeys):
         """Do nothing: expiry times are tracked for key files, and a derived key has no file."""
 
     def check_new_seed(self, certificate: x509.Certificate) -> None:
-        """Raise `IdentityError` if the certificate key is new since the last record, but the seed
-        isn't.
+        """Raise `IdentityError` if the certificate has a new key, but the seed is unchanged.
 
-        Whoever has stolen the former certificate key may have the seed too.
+        The comparison is with the time of the last key record. Whoever has stolen the former
+        certificate key may have the seed too, and could derive all later decryption keys from it.
         """
         if (last := self.last_record()) is None:
             return
@@ -278,7 +284,9 @@ class ScheduledKeys(SealingKeys):
             )
 
     def prefers(self, known: KeyRecord, own: bytes) -> bool:
-        """Return whether the broker should keep its verified record `known`, rather than get `own`.
+        """Return whether the broker should keep its key record, `known`, rather than get `own`.
+
+        `known` must be verified already.
 
         Raises `IdentityError` if the key in `known` comes from a seed that this copy of the
         identity lacks.
@@ -290,9 +298,10 @@ class ScheduledKeys(SealingKeys):
         if known.key_id in self.keyring:
             theirs, mine = self._find(known.key_id), self._find(ours.key_id)
             return theirs is not None and (mine is None or theirs[1:] > mine[1:])
-        # The broker's key is unknown here. We compare dates, not versions. Otherwise a copy that
-        # has missed a new seed would, at its next period, register a key of the former seed, which
-        # a thief may have.
+        # The broker's key is unknown here, so another copy of the identity may have made a new
+        # seed. We compare the record's date with our seed's, and not the records' versions.
+        # Otherwise, at its next rotation, this copy would register a key from the replaced seed,
+        # which a thief may have.
         present = self._seeds.held[-1]
         if known.not_before_ms < max(present.made_ms, present.seed.day * DAY_MS):
             return False
@@ -305,7 +314,7 @@ class ScheduledKeys(SealingKeys):
     # --- changes --------------------------------------------------------------------------------
 
     def rotate(self, suite: Suite | None = None) -> Opener:
-        """Start a random seed, which other copies of this identity don't have."""
+        """Derive future keys from a new random seed, which other copies of this identity lack."""
         with locked(self.directory):
             seeds, now_ms = read_seeds(self.directory, self._secret), clock.now_ms()
             last = seeds.held[-1]
@@ -322,7 +331,7 @@ class ScheduledKeys(SealingKeys):
 
     @property
     def seed_day(self) -> int:
-        """The day of the present seed's oldest key."""
+        """The day of the oldest key that the current seed can derive."""
         return self._seeds.held[-1].seed.day
 
     @property
@@ -336,8 +345,9 @@ class ScheduledKeys(SealingKeys):
 
     @property
     def file_days(self) -> list[int]:
-        """For each used key from before the schedule, the last day on which senders sealed
-        to it.
+        """For each key file from before the schedule, the last day on which senders used it.
+
+        Keys that were never used are left out.
         """
         return [day for day in self._file_days if day]
 
@@ -348,14 +358,15 @@ class ScheduledKeys(SealingKeys):
 
     @property
     def checked_ms(self) -> int:
-        """The time of the last `note_check` by any process, as read at the last load."""
+        """When any process of this identity last looked for keys to delete. See `note_check`."""
         return self._seeds.checked_ms
 
     def note_check(self, now_ms: int) -> int | None:
-        """Record a check for keys to delete at `now_ms`, and return the previous check's time.
+        """Record that we look for keys to delete at `now_ms`, and return the previous check's time.
 
-        `now_ms` must be a confirmed time. Returns None if the previous check was less than about an
-        hour ago, or is dated in the future.
+        `now_ms` must be a time that has certainly passed, not merely what this machine's clock
+        says. Returns None if the previous check was less than about an hour ago, or is dated in the
+        future.
         """
         self._load()
         if abs(now_ms - self.checked_ms) < _CHECK_GAP_MS:
@@ -379,8 +390,10 @@ class ScheduledKeys(SealingKeys):
         return min((0 if key is None else key.day for key in found), default=None)
 
     def delete_before(self, day: int, file_day: int) -> None:
-        """Delete the derived keys of the days before `day`, and the key files that nobody has
-        sealed to since `file_day`."""
+        """Delete the derived keys of the days before `day`.
+
+        Also delete the key files from before the schedule that no sender has used since `file_day`.
+        """
         if self._in_files:
             self.prune(file_day * DAY_MS)
         with locked(self.directory):
@@ -396,7 +409,10 @@ class ScheduledKeys(SealingKeys):
         self._load()
 
     def write_key_files(self) -> None:
-        """Write the retained keys to key files, as an identity without a schedule stores them."""
+        """Write each derived key that is still kept to its own file, to end the schedule.
+
+        An identity without a rotation schedule stores its keys in that form.
+        """
         with locked(self.directory):
             self._load()
             state, now_ms = self._state(), clock.now_ms()
@@ -452,8 +468,9 @@ def _make_first_seed(directory: Path, secret: bytes | None, token: Token | None,
             )
         state = sealing_keys.read_state(directory)
         if not state.ends_ms.get(state.current):
-            # This copy has no record of the key, but another copy may have registered it. So we
-            # assume the longest lifetime. The first record of a derived key shortens it.
+            # This copy of the identity has never signed a key record for this key, but another copy
+            # may have. So we assume that senders use the key for as long as a record can be valid.
+            # Signing the first record of a derived key shortens that time.
             state.ends_ms[state.current] = clock.now_ms() + limits.MAX_KEY_RECORD_LIFETIME * 1000
             sealing_keys.write_state(directory, state)
         seed = KeySeed.of_key(key).advanced_to(day)

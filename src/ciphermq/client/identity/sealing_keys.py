@@ -1,17 +1,18 @@
-"""An identity's own sealing keys: the current one, former ones, and the current one's record.
+"""An identity's sealing keys: the private keys that decrypt the messages sent to it.
 
-::
+These files hold the current key, the former keys, and the current key's signed key record::
 
-    sealing/<key id>.key    a private key each, as `ciphermq.crypto.keystore.files` writes it, or
-                            its place on a token
-    sealing/keys.json       the current key, the last record's version, until when each is used
+    sealing/<key id>.key    one private key, as `ciphermq.crypto.keystore.files` writes it, or a
+                            reference to a key on a hardware token
+    sealing/keys.json       the current key's id, the last record's version, and the time until
+                            which senders may use each key
     sealing/record.pem      the newest key record, signed
     sealing/seeds.json      with a schedule: see `ciphermq.client.identity.scheduled_keys`
 
-All processes of an identity share these files under one lock. The state is written to disk before a
-record is sent, so a version is never used twice. Former keys are kept until their owner deletes
-them, because a message that was sealed to one may wait indefinitely in a queue, among the dead
-letters or in a sender's Outbox.
+All processes of an identity share these files under one lock. ``keys.json`` is written to disk
+before a record is sent, so a version is never used twice. Former keys are kept until their owner
+deletes them, because a message that was sealed to one may wait indefinitely in a queue, among the
+dead letters or in a sender's Outbox.
 """
 
 from __future__ import annotations
@@ -69,14 +70,14 @@ class SealingKeysState(msgspec.Struct, forbid_unknown_fields=True):
     ends_ms: dict[_KeyId, int] = {}
     """For each key, the time until which honest senders may seal to it.
 
-    That is when its last record expires, or shortly after another key was registered. It is 0 if
-    the key has no record, or is being deleted.
+    That is when the key's last key record expires, or shortly after the record of a newer key was
+    signed. It is 0 if the key has never had a record, or is being deleted.
     """
     format: int = _FORMAT
 
 
 class SealingKeys:
-    """The sealing keys in `directory`, loaded and ready to use."""
+    """An identity's private keys for decrypting messages, loaded from `directory`."""
 
     def __init__(
         self,
@@ -89,10 +90,10 @@ class SealingKeys:
     ) -> None:
         """Load the keys. Raises `IdentityError`.
 
-        `secret` decrypts the key files. `token` holds the keys that are not in files, and also gets
-        new keys if `on_token` is set. The token is not contacted yet, because it may be
-        unavailable. `mounted` returns the files of a read-only mount, which are used in addition to
-        `directory`.
+        `secret` decrypts the key files. `token` is the hardware token that holds the keys that are
+        not in files. If `on_token` is set, new keys are made there too. The token is not contacted
+        yet, because it may be unavailable. `mounted` returns the files of a read-only mount, which
+        are used in addition to `directory`.
         """
         self.directory = directory
         self._secret = secret
@@ -143,11 +144,11 @@ class SealingKeys:
     def look_ahead(self, key_id: bytes, made_ms: int | None = None) -> bool:
         """Try to load a key that is not in the keyring, and return whether it was found.
 
-        With a rotation schedule, a copy of the identity whose clock was ahead may have registered a
-        future key.
+        An identity with a rotation schedule also searches the keys of future days, because a copy
+        of it whose clock was ahead may have registered one.
 
-        `made_ms` is the date of the data that was sealed to the key, if that date shows how far the
-        clock was ahead.
+        `made_ms` is the date on the data that was encrypted to the key, if known. It guides that
+        search, because it shows how far the other clock was ahead.
         """
         self.reload()
         return key_id in self.keyring
@@ -160,7 +161,7 @@ class SealingKeys:
         return read_state(self.directory, self._mounted())
 
     def lost(self) -> list[str]:
-        """Ids of keys that batches may still use, and whose files are missing."""
+        """Return the ids of the keys that senders may have used, but whose files are missing."""
         known = self._state().ends_ms
         return [
             key_id
@@ -169,7 +170,7 @@ class SealingKeys:
         ]
 
     def rotate(self, suite: Suite | None = None) -> Opener:
-        """Switch to a new key, and keep the former key, whose suite is the default."""
+        """Switch to a new key of `suite`, by default the current suite. Keep the former key."""
         with locked(self.directory):
             state = self._state()
             opener = self._make(suite or self._current.suite)
@@ -226,8 +227,9 @@ class SealingKeys:
     def record(self, signer: Signer, client: str, now_ms: int, not_after_ms: int) -> bytes:
         """Return the key record to register.
 
-        That is the last record, unless it no longer fits the identity, or a new record that is
-        valid until `not_after_ms` would outlast it by more than `KEY_RECORD_RENEWAL`.
+        The last record is reused while it is valid and matches the current key and certificate. A
+        new one, valid until `not_after_ms`, is also signed if that gains more than
+        `KEY_RECORD_RENEWAL` of validity.
         """
         last = self.last_record()
         if last is not None and self._still_good(last, signer, client, now_ms, not_after_ms):
@@ -371,8 +373,10 @@ class UnapprovedKey:
 
 
 def read_state(directory: Path, mounted: Mapping[str, Path] | None = None) -> SealingKeysState:
-    """Return the state of the keys in `directory` and among the `mounted` files of a read-only
-    identity. Raises `IdentityError` when it can't be used.
+    """Return the content of ``keys.json`` in `directory`, merged with the `mounted` copy.
+
+    `mounted` holds the files of a read-only identity. Raises `IdentityError` if a file can't be
+    used.
     """
     if not mounted or STATE not in mounted:
         return _read_state(directory / STATE)
@@ -380,7 +384,8 @@ def read_state(directory: Path, mounted: Mapping[str, Path] | None = None) -> Se
     if not (directory / STATE).exists():
         return theirs
     state = _read_state(directory / STATE)
-    # A key that was made in the state directory stays current until the mount gets a new key.
+    # A key that was made in the writable state directory stays the current key until the read-only
+    # mount is updated with a new one.
     made_here = (directory / f"{state.current}{KEY_SUFFIX}").exists()
     if not made_here or theirs.current not in state.ends_ms:
         state.current = theirs.current
@@ -436,5 +441,5 @@ def _write_reference(directory: Path, opener: TokenOpener) -> None:
 
 
 def write_state(directory: Path, state: SealingKeysState) -> None:
-    """Replace the state. The caller holds the directory's lock."""
+    """Replace ``keys.json``. The caller holds the directory's lock."""
     disk.write_file(directory / STATE, msgspec.json.encode(state) + b"\n", replace=True)

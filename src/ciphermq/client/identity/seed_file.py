@@ -1,8 +1,9 @@
 """``sealing/seeds.json``: the seeds of an identity that has a rotation schedule.
 
-The last seed yields the keys in use. The earlier seeds were replaced by ``--new-key``, and are kept
-while messages may be sealed to their keys. All seeds are in one file, so that each change is one
-atomic rename.
+A seed is a secret from which one decryption key for each day is derived. The last seed in the file
+yields the keys in use. The earlier seeds were replaced by ``--new-key``, and are kept while
+messages may be sealed to their keys. All seeds are in one file, so that each change is one atomic
+rename.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ _Time = Annotated[int, msgspec.Meta(ge=0, lt=1 << 50)]
 
 
 class HeldSeed(NamedTuple):
-    """A seed, advanced to the first day whose key is retained."""
+    """A secret from which daily keys are derived, and the time when it was made.
+
+    The seed has been advanced so that it yields only the keys that are not deleted yet.
+    """
 
     seed: KeySeed
     made_ms: int
@@ -38,12 +42,14 @@ class HeldSeed(NamedTuple):
 
 
 class Seeds(NamedTuple):
-    """The content of the file."""
+    """The content of ``seeds.json``."""
 
     held: tuple[HeldSeed, ...]
     """The seeds, oldest first."""
     checked_ms: int = 0
-    """When a client last looked for keys to delete. The broker's clock has confirmed this time."""
+    """When a client last looked for keys to delete. This is a time that has certainly passed (see
+    `ciphermq.client.rotation.retention`).
+    """
 
 
 class _StoredSeed(msgspec.Struct, forbid_unknown_fields=True):
@@ -72,7 +78,7 @@ def read_seeds(directory: Path, password: bytes | None) -> Seeds:
 
 
 def first_day(directory: Path) -> int:
-    """Return the day of the oldest key that the seeds in `directory` give. It needs no password."""
+    """Return the day of the oldest key that the seeds in `directory` yield, without a password."""
     return min(each.day for each in _read(directory / SEEDS).seeds)
 
 

@@ -16,7 +16,7 @@ def edited(text: str, values: Mapping[str, Any], needed: Mapping[str, Any]) -> s
 
     A setting that is missing from `text` is added only if it is in `needed`.
 
-    A value that is a dict is a section, and one that is None is removed. Only plain headers and
+    In `values`, a dict stands for a section, and None removes the setting. Only plain headers and
     ``key = value`` lines are understood, so the caller must check the result.
     """
     tables, missing = _tables(values), _tables(needed)

@@ -41,7 +41,7 @@ _SERIALS: Final = "token.json"
 """The file that maps the token's label to its serial number.
 
 The number isn't written to ``identity.toml``, because that file is the user's, and because earlier
-releases would then refuse a spare token.
+releases would then refuse a replacement token with another serial number.
 """
 
 
@@ -52,8 +52,8 @@ def open_token(path: Path, settings: TokenSettings, pin: Pin | None = None) -> T
     source has no PIN.
     """
     token = Token(settings.address(), pin or pins.read(settings.pin, path))
-    # The token must get the PIN only if it holds this identity's keys. So we tell it about all of
-    # them now, before any key is used.
+    # The PIN must be sent only to a device that holds this identity's keys. So we register all of
+    # those keys with the `Token` object now, before any of them is used.
     for file in (path / files.SEALING).glob(f"*{KEY_SUFFIX}"):
         with suppress(IdentityError, OSError):
             # An unusable file is reported later, when the keys are loaded.
@@ -110,12 +110,12 @@ def open_secret(path: Path, token: Token | None) -> bytes:
 
 @dataclass(frozen=True, kw_only=True)
 class TokenPlan:
-    """Which keys of a new identity are on a token."""
+    """Says which keys of a new identity to keep on a hardware token."""
 
     token: Token
     pin_source: str = pins.PROMPT
     sealing: bool = True
-    """Whether the sealing key is on the token."""
+    """Whether the key that decrypts messages (the sealing key) is on the token."""
     sealing_id: bytes | None = None
     """The id of an existing sealing key on the token, or None to create a key."""
     signing: bool = False
@@ -126,9 +126,7 @@ class TokenPlan:
 
     @contextmanager
     def undone_on_failure(self) -> Iterator[None]:
-        """If the block raises, delete the keys that it made on the token, since nothing
-        uses them.
-        """
+        """If the block raises, delete the keys that it made on the token: nothing uses them."""
         self._made.clear()
         try:
             yield
@@ -139,7 +137,7 @@ class TokenPlan:
             raise
 
     def find_sealing_key(self) -> TokenOpener:
-        """Return the sealing key, made if needed, and tested by opening something."""
+        """Return the token's decryption key, after creating it if needed and testing it."""
         if self.sealing_id is not None:
             return TokenOpener.find(self.token, self.sealing_id)
         opener = TokenOpener.make(self.token)
@@ -147,7 +145,7 @@ class TokenPlan:
         return opener
 
     def find_signing_key(self) -> TokenSigningKey:
-        """Return the certificate's key, made if needed, and tested by signing something."""
+        """Return the certificate's key on the token, after creating it if needed and testing it."""
         if self.signing_id is not None:
             return TokenSigningKey.find(self.token, self.signing_id)
         made = self.token.make_p256("CipherMQ certificate", may=("sign",))
@@ -174,9 +172,9 @@ class TokenPlan:
 
 
 # Whether a passphrase or a token protects an identity, its key files are encrypted with a random
-# password. The functions below only change what wraps that password. The new wrapping is on disk
-# before the old one is deleted, and a key file that is not encrypted yet can still be read. So a
-# crash loses nothing, and running the same command again completes the change.
+# password. The functions below only change what encrypts (wraps) that password. The newly wrapped
+# password is on disk before the old one is deleted, and a key file that is not encrypted yet can
+# still be read. So a crash loses nothing, and running the same command again completes the change.
 
 
 def wrap_identity(
@@ -202,8 +200,8 @@ def wrap_identity(
             raise UsageError(f"the identity {settings.name!r} uses {held.address()} already")
         secret: bytes | None
         if (path / files.HSM_WRAPPED).exists():
-            # The identity is wrapped already. With the same key, this is a rerun after a crash, and
-            # we complete the change. With another key, it is a mistake.
+            # A token already protects this identity. If it uses the same key, this is a rerun after
+            # a crash, and we complete the change. If it uses another key, the call is a mistake.
             known = wrapping.read(path / files.HSM_WRAPPED)
             if known.id != key_id:
                 raise UsageError(
@@ -267,7 +265,7 @@ def _rewrite(path: Path, before: bytes | None, after: bytes | None) -> None:
         if (path / name).exists():
             key = keyfile.read_key(path / name, before)
             keyfile.write_key(path / name, key, after, replace=True)
-    # Without the lock, a key that is being pruned could be written again.
+    # Without the lock, we could write back a key that another process is just deleting.
     with sealing_keys.locked(path / files.SEALING):
         for file in sorted((path / files.SEALING).glob(f"*{KEY_SUFFIX}")):
             data = disk.read_private(file, limit=limits.MAX_KEY_FILE)

@@ -1,9 +1,9 @@
-"""The trust file: what one identity has seen of others, and must remember.
+"""The trust file: which keys, record versions and CRL numbers an identity has seen.
 
 Each identity has one JSON file, which its processes share under a lock. The file stores the first
-certificate key and the highest record version seen for each client and group, and the highest CRL
-number of each CA. Without the file, a broker could serve an old key or a revoked certificate after
-every restart of the client.
+certificate key (the *pin*) and the highest record version seen for each client and group, and the
+highest CRL number of each CA. Without the file, a broker could serve an old key or a revoked
+certificate after every restart of the client.
 
 A missing file means a new identity. A damaged file is an error, because starting with an empty one
 would trust whichever key is seen next for each client.
@@ -31,10 +31,10 @@ from ciphermq.protocol import ids
 T = TypeVar("T")
 
 ANY_KEY: Final = "0" * 64
-"""The pin of a client whose key may change.
+"""The digest that is stored, instead of a key's, for a client whose certificate key may change.
 
-No key has this digest. So if the identity stops using a dedicated issuer, it refuses that client
-until a person confirms the client's key.
+No key has this digest. So if the setting `dedicated_issuer`, which allows such changes, is turned
+off, the identity refuses that client until a person confirms the client's key.
 """
 
 _FORMAT: Final = 1
@@ -42,12 +42,14 @@ _Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
 
 
 class KnownClient(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What is remembered of one client, or of one group."""
+    """The trust file's entry for another client, or for a group."""
 
     pin: _Digest
-    """The SHA-256 of the client's certificate key, in hexadecimal. A group has its owner's pin."""
+    """The SHA-256 of the certificate key that is trusted for the client, in hexadecimal. For a
+    group, this is the digest of its owner's key.
+    """
     version: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """The highest version seen of the records that were signed with the pinned key."""
+    """The highest version seen among the records that were signed with the trusted key."""
     since_ms: int = 0
     by_hand: bool = False
     """Whether a person compared the fingerprint. Otherwise the key was trusted on first use."""
@@ -68,21 +70,24 @@ class TrustContent(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=Tru
 
 
 class TrustFile:
-    """The trust file at `path`. Every call reads it again, so processes see each other's
-    changes."""
+    """The trust file at `path`, which remembers the keys and versions seen of other clients.
+
+    Every call reads the file again, so processes see each other's changes.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.follows_keys = False
-        """Whether a client's certificate key may change, unless a person has confirmed a key. The
-        client's record versions must then keep rising from one key to the next.
+        """Whether another client's certificate key may change without confirmation. A key that a
+        person has confirmed still may not. If a client's key changes, its record versions must keep
+        rising.
         """
         self._lock = path.with_name(f"{path.name}.lock")
         self._latest: dict[str, KnownClient] = {}
         """The file's clients and groups, as of the last time that this object held the lock."""
 
     def known(self, client: str) -> KnownClient | None:
-        """What is remembered of the client or group `client`; None when it was never seen."""
+        """Return the entry of the client or group `client`, or None if it was never seen."""
         return self.read().clients.get(client)
 
     def allows(self, known: KnownClient, certificate_key_sha256: bytes) -> bool:
@@ -91,7 +96,9 @@ class TrustFile:
         return follows or known.pin == certificate_key_sha256.hex()
 
     def is_superseded(self, name: str, certificate_key_sha256: bytes, version: int) -> bool:
-        """Return whether a newer version, or another certificate key, is now trusted for `name`.
+        """Return whether a record of `name` with this key and `version` is known to be outdated.
+
+        It is outdated if a higher version has been seen, or another certificate key is now trusted.
 
         Unlike the other methods, this doesn't read the file, so it may miss what other processes
         have seen.
@@ -128,12 +135,11 @@ class TrustFile:
         now_ms: int,
         ended: bool = False,
     ) -> VerifiedGroup:
-        """Verify a group's record against what is remembered of it and of its owner, and remember
-        what is new in it.
+        """Verify a group's record against the trust file, and store what is new in it.
 
-        Raises as `group_records.verify` does, which explains `ended`; `KeyRecordRolledBack` for an
-        older version than one seen; `CertificateKeyChanged` for another certificate key of the
-        owner than the trusted one.
+        Raises as `group_records.verify` does, which also explains `ended`. Raises
+        `KeyRecordRolledBack` if a higher version was seen before, and `CertificateKeyChanged` if
+        the owner signed the record with another certificate key than the trusted one.
         """
         verified = group_records.verify(
             record, expected_group=expected_group, verifier=verifier, now_ms=now_ms, ended=ended
@@ -143,10 +149,11 @@ class TrustFile:
         )
 
     def trust(self, client: str, certificate_key_sha256: bytes, now_ms: int) -> None:
-        """Trust this certificate key as that of `client` from now on: a person confirmed it.
+        """Trust this certificate key for `client` from now on, because a person has confirmed it.
 
-        The record versions seen under another pinned key are forgotten. With a dedicated issuer,
-        versions rise across all of a client's keys, so the first confirmation keeps them.
+        The record versions that were seen under a previously trusted key are forgotten. The
+        exception is a client that was allowed any key so far (see `follows_keys`): its versions
+        rise across all of its keys, so they are kept.
         """
         pin = certificate_key_sha256.hex()
 
@@ -159,10 +166,12 @@ class TrustFile:
         self._change(change)
 
     def _carry_versions(self, content: TrustContent, client: str, pin: str) -> bool:
-        """If `client` was allowed any key so far, move its and its groups' versions to `pin`.
+        """If `client` was allowed any key so far, tie its entry and its groups' entries to `pin`.
 
-        Returns whether they were moved. If the versions were lost, a broker could serve an older
-        record.
+        `pin` is the digest of the certificate key to trust from now on.
+
+        Returns whether the entries were changed. They keep their record versions, because without
+        those a broker could serve an older record.
         """
         before = content.clients.get(client)
         if before is None or not self.allows(before, bytes.fromhex(ANY_KEY)):
@@ -267,10 +276,10 @@ def _check_crl(content: TrustContent, crl: RevocationList) -> None:
 def _known(
     content: TrustContent, client: str, certificate_key_sha256: bytes, now_ms: int, follows: bool
 ) -> KnownClient:
-    """Check the certificate key of `client` against its pin, and return the client's entry.
+    """Check the certificate key of `client` against the trusted one, and return its entry.
 
-    The first key seen is pinned. Raises `CertificateKeyChanged` for another key, unless `follows`
-    allows the change.
+    The first key seen is trusted from then on. Raises `CertificateKeyChanged` for another key,
+    unless `follows` allows the change.
     """
     key = certificate_key_sha256.hex()
     seen = content.clients.setdefault(client, KnownClient(key, 0, now_ms))
@@ -300,7 +309,8 @@ def _learn_group(
 ) -> VerifiedGroup:
     pin = _known(content, verified.owner, verified.certificate_key_sha256, now_ms, follows).pin
     seen = content.clients.get(verified.group)
-    # As for clients, versions seen under the owner's former certificate key are ignored.
+    # The owner's certificate key may have changed. Versions that were seen under its former key are
+    # ignored, as they are for a client's own records.
     highest = seen.version if seen is not None and pin in {seen.pin, ANY_KEY} else 0
     group_records.check_version(verified, highest)
     if verified.version > highest:

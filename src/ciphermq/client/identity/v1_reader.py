@@ -38,7 +38,7 @@ class V1Opener(Protocol):
     def open(self, sealed: Buffer, receiver: str, published_ms: int) -> tuple[Messages, bytes]:
         """Return the one message in `sealed` and its internal id.
 
-        Raises `BatchError` if it is faulty.
+        Raises `BatchError` if the message is damaged or can't be decrypted.
 
         A message without a time of its own gets `published_ms`.
         """
@@ -47,13 +47,15 @@ class V1Opener(Protocol):
 V1ReaderLoader = Callable[[Path, V1IdentitySettings, Iterable[Opener]], V1Opener]
 
 V1_READERS: Final = Seam[V1ReaderLoader]("identity_readers")
-"""Loads an identity's 1.x key, given its directory, its ``[one_x]`` and its other keys."""
+"""The hook with which the extension registers the function that loads an identity's 1.x key. That
+function gets the identity's directory, its ``[one_x]`` settings and its other keys.
+"""
 
 
 def load_v1_reader(
     directory: Path, settings: V1IdentitySettings | None, other_keys: Iterable[Opener]
 ) -> V1Opener | None:
-    """Return the reader of the identity in `directory`; None if it doesn't enable 1.x."""
+    """Return the identity's reader of 1.x messages, or None if it doesn't accept them."""
     if settings is None or not settings.enabled:
         return None
     load = V1_READERS.find("v1", needed_by=_PURPOSE)
@@ -63,7 +65,7 @@ def load_v1_reader(
 class _MissingReader:
     """Replaces the 1.x reader when the extension is not installed.
 
-    Its error is not a `BatchError`, so a good message doesn't become a dead letter.
+    Its error is not a `BatchError`, because that would turn a valid message into a dead letter.
     """
 
     @property

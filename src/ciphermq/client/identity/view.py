@@ -18,7 +18,7 @@ from ciphermq.protocol.keyrecord import KeyRecord
 
 
 def describe(path: Path, now_ms: int) -> dict[str, Any]:
-    """Return the identity in directory `path` as plain values; times are RFC 3339.
+    """Describe the identity in the directory `path` as plain values, with RFC 3339 times.
 
     Raises `IdentityNotFound` if there is no identity. Other problems are reported in the result's
     `status` and `warnings`.
@@ -74,8 +74,9 @@ def describe(path: Path, now_ms: int) -> dict[str, Any]:
     if dates.to_ms(certificate.not_valid_after_utc) <= now_ms:
         about["status"] = "expired"
     if moved is not None:
-        # Renewed certificates and CRLs are stored with the moved keys. So the dates in this
-        # directory may be outdated, and we drop the warnings about them.
+        # The keys were moved to a separate state directory, and renewed certificates and CRLs are
+        # stored there too. So the ones in this directory may be outdated, and we drop the warnings
+        # about their dates.
         about["status"], about["warnings"] = "no sealing keys", [moved]
     if (found := directory.revocation()) is not None:
         about["status"] = "revoked"
@@ -98,7 +99,7 @@ def _record_warning(record: KeyRecord, name: str, now_ms: int) -> str | None:
 
 
 def _token(settings: IdentitySettings, path: Path) -> dict[str, Any] | None:
-    """Return the identity's hardware token, and which of its keys are there."""
+    """Describe the identity's hardware token, and which of the identity's keys it holds."""
     token = settings.token
     if token is None:
         return None
@@ -116,5 +117,5 @@ def _token(settings: IdentitySettings, path: Path) -> dict[str, Any] | None:
 
 
 def spell(when: datetime) -> str:
-    """RFC 3339, in UTC."""
+    """Format a UTC time as RFC 3339."""
     return when.isoformat().replace("+00:00", "Z")

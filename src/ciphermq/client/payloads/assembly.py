@@ -4,8 +4,8 @@ A file contains its chunks in order, so its length shows how many have arrived. 
 connection or a kill, the next delivery resumes from there. If a crash or the application has
 changed the file, the payload's hash reveals that, and the payload is fetched again.
 
-A file is locked from the first write until its message is settled. Another receiver that gets the
-message meanwhile writes a separate file.
+A file is locked from the first write until its message is acked or nacked. Another receiver that
+gets the message meanwhile writes a separate file.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ the user's files.
 
 
 class Assembly(Protocol):
-    """A payload that is being received.
+    """Collects the chunks of one large payload that is being received.
 
     Unless `quick` is set, the methods are called in worker threads, not in the event loop.
     """
 
     quick: bool
-    """Whether the payload is small and in memory."""
+    """Whether the payload is in memory, and small enough to be hashed in the event loop."""
     chunks: int
     """How many chunks have been added."""
     resumed: bool
@@ -48,7 +48,7 @@ class Assembly(Protocol):
 
     def add(self, chunk: bytes) -> None: ...
     def finish(self) -> bytes | Path | None:
-        """Return the whole payload, or None if its hash differs from the manifest's."""
+        """Return the whole payload, or None if its hash is not the one that the sender gave."""
 
     def restart(self) -> None:
         """Discard the chunks received so far, and begin again with the first."""
@@ -96,9 +96,9 @@ class FileAssembly:
     quick = False
 
     def __init__(self, directory: Path, sender: str, manifest: PayloadManifest) -> None:
-        """Open the file of that payload in `directory`, or make it.
+        """Open the file for the payload that `manifest` describes in `directory`, or create it.
 
-        Reads the chunks that it contains already.
+        Chunks that the file already contains are kept, so that the download resumes after them.
 
         Raises `StoreError` when the directory can't be used.
         """
@@ -131,7 +131,8 @@ class FileAssembly:
             try:
                 path.replace(self.path)
             except FileNotFoundError:
-                # The file was deleted meanwhile, because an earlier delivery was settled.
+                # The file was deleted meanwhile, because an earlier delivery of its message was
+                # acked or nacked.
                 self.close()
                 continue
             return
@@ -186,12 +187,12 @@ class FileAssembly:
             os.close(descriptor)
 
     def __del__(self) -> None:
-        # If a message is lost before the application gets it, it is never settled. So we release
-        # the file's lock here.
+        # If a message is dropped before the application gets it, nobody calls `remove`. So we
+        # release the file's lock here.
         self.close()
 
     def remove(self) -> None:
-        """Delete the file, after its message has been settled."""
+        """Delete the file, after its message has been acked or nacked."""
         if self._fd >= 0:
             with suppress(OSError):  # the application may have moved it away
                 self.path.unlink()
@@ -216,7 +217,7 @@ class _explained:  # noqa: N801 - used like a function
 
 
 def forget(directory: Path, sender: str, payload: int) -> None:
-    """Delete the files that a killed receiver has left of a payload whose message is done."""
+    """Delete a payload's leftover files once its message is done. A killed receiver leaves them."""
     name = f"{sender}-{payload:016x}"
     for path in (directory / f"{name}{_COMPLETE}", directory / f"{name}{_UNFINISHED}"):
         _delete(path)
@@ -237,7 +238,7 @@ def prune_in_time(directory: Path) -> None:
 def prune(directory: Path) -> None:
     """Delete the payload files that have not changed for a long time.
 
-    Their messages were not redelivered here, so other receivers have got them.
+    Their messages were not redelivered to this machine, so other receivers must have got them.
     """
     before = clock.source.time() - limits.PAYLOAD_IDLE
     if directory.is_dir():

@@ -85,7 +85,7 @@ class StreamContent:
         return b"".join(parts)
 
     def changed(self) -> bool:
-        """Return False. A changed stream can't be resent, so `SourceReader` raises instead."""
+        """Return False. A file object can't be read again, so `SourceReader` raises on a change."""
         return False
 
     async def reading(self, read: Callable[[], T]) -> T:
@@ -121,9 +121,7 @@ class FileContent:
         self.reopen()
 
     def reopen(self) -> None:
-        """Start reading from the beginning again, and take the file's current state as the
-        baseline.
-        """
+        """Read from the beginning again. `changed` then compares with the file's current state."""
         self._version = version_of(self._fd)
         self.state = self._state()
         self.size: int | None = self.state.size

@@ -1,4 +1,4 @@
-"""A message whose payload came in chunks, as the application sees it."""
+"""The message of a large payload as the application sees it, after its chunks are downloaded."""
 
 from __future__ import annotations
 
@@ -11,16 +11,14 @@ from ciphermq.protocol.body import Messages
 
 
 class FetchedPayload(Messages):
-    """The message of a large payload, in which the fetched payload replaces the manifest."""
+    """A received message with its large payload in place of the header that listed the chunks."""
 
     __slots__ = ("_size", "file")
 
     in_pieces = True
 
     def __init__(self, manifest_messages: Messages, size: int, content: bytes | Path) -> None:
-        """Create the message. `content` is the payload, or the path of the file that
-        contains it.
-        """
+        """Create the message. `content` is the payload, or the path of a file that holds it."""
         data = content if isinstance(content, bytes) else b""
         sent = array("Q", [manifest_messages.sent_ms(0)])
         super().__init__(
@@ -31,9 +29,7 @@ class FetchedPayload(Messages):
 
     @property
     def memory(self) -> tuple[int, int]:
-        """See `Messages`. A payload in a file counts too, so the memory limit also limits the
-        files.
-        """
+        """See `Messages`. A payload in a file counts too, so that disk use is limited as well."""
         return id(self), self._size
 
     def payload(self, index: int) -> bytes:

@@ -1,4 +1,6 @@
-"""The sealed headers that connect the message of a large payload with its chunks.
+"""The encrypted headers that connect the message of a large payload with its chunks.
+
+The message has no payload of its own, only a header that describes the chunks: the manifest.
 
 ::
 
@@ -26,7 +28,7 @@ _MANIFEST: Final = re.compile(
 
 
 class PayloadManifest(NamedTuple):
-    """The description of a large payload that its message carries."""
+    """Describes a large payload's chunks. The payload's message carries this in a header."""
 
     id: int
     chunks: int
@@ -46,10 +48,10 @@ class PayloadManifest(NamedTuple):
 
 
 def manifest_in(properties: Properties) -> PayloadManifest | None:
-    """Return the manifest in a message's properties, or None if the message contains its own
-    payload.
+    """Return the description of a large payload in a message's headers (its manifest).
 
-    Raises `BodyRefused` for a manifest that is not well formed.
+    Returns None for an ordinary message, which contains its payload. Raises `BodyRefused` if the
+    manifest is malformed.
     """
     if (value := properties.headers.get(PAYLOAD_HEADER)) is None:
         return None
@@ -66,7 +68,7 @@ def manifest_in(properties: Properties) -> PayloadManifest | None:
 
 
 def without_own(properties: Properties) -> Properties:
-    """Return the properties that the application set, without the manifest header."""
+    """Return the properties without the header that describes a large payload's chunks."""
     headers = dict(properties.headers)
     headers.pop(PAYLOAD_HEADER, None)
     if not headers and properties.content_type is None:

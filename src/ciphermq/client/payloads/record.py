@@ -53,7 +53,9 @@ class _Saved(msgspec.Struct):
     sha256: str = ""
     """The hash of the first `read` bytes, in hexadecimal."""
     batch_id: str = ""
-    """The id of the manifest's batch, or empty if the manifest has certainly not been sent."""
+    """The batch id of the payload's final message (its manifest), or empty if that message has
+    certainly not been sent.
+    """
 
 
 class UploadRecord:
@@ -68,7 +70,9 @@ class UploadRecord:
         self.payload = naming.new_id()
         self.piece_size = PAYLOAD_CHUNK
         self.batch_id = b""
-        """The id of the manifest's batch, or empty if the manifest has certainly not been sent."""
+        """The batch id of the payload's final message (its manifest), or empty if that message has
+        certainly not been sent.
+        """
         self.begun = False
         """Whether the broker has a queue for the chunks."""
 
@@ -81,7 +85,7 @@ class UploadRecord:
         return True
 
     def note_manifest(self, batch_id: bytes) -> None:
-        """Record that the manifest is about to be sent, in a batch with this id."""
+        """Record that the payload's final message is about to be sent, with this batch id."""
         self.batch_id = batch_id
 
     def close(self, *, done: bool) -> None:
@@ -94,7 +98,7 @@ class FileRecord(UploadRecord):
     lasts = True
 
     def __init__(self, descriptor: int, path: Path, saved: _Saved, *, resumed: bool) -> None:
-        """Use `open_record`."""
+        """Wrap the open, locked record file. Use `open_record` instead of calling this."""
         super().__init__()
         self.resumed = resumed
         self.payload = int(saved.payload, 16)
@@ -136,9 +140,9 @@ class FileRecord(UploadRecord):
         if self._open:
             self._open = False
             if done:
-                # If the record survived, the next send of this file would take it for its own and
-                # send nothing. So we empty it durably before deleting it. Errors are ignored,
-                # because the payload was sent.
+                # If a crash brought the record back, the next send of this file would resume the
+                # finished upload, and send nothing. So we empty the record durably before deleting
+                # it. Errors are ignored, because the payload was sent.
                 with suppress(OSError):
                     os.ftruncate(self._fd, 0)
                     system.sync_data(self._fd)
@@ -150,10 +154,11 @@ class FileRecord(UploadRecord):
 def open_record(
     identity: Path, content: FileContent, to: Sequence[str], route: Sequence[str]
 ) -> tuple[UploadRecord, int | None]:
-    """Return the record for sending `content` to `to`, and the id of an obsolete payload.
+    """Return the upload's record for `content`, and the id of an obsolete earlier upload.
 
-    An earlier payload is obsolete if the file has changed, and its manifest was never sent. Its
-    chunks can then be deleted. The id is None if there is no such payload.
+    An earlier upload of the same file is obsolete if the file has changed since, and the upload's
+    final message was never sent. Its chunks can then be deleted. The id is None if there is no such
+    upload.
     """
     directory = identity / _DIRECTORY
     key = msgspec.json.encode([str(content.path), sorted(to), *route])

@@ -1,4 +1,4 @@
-"""A timeout that all concurrent payloads of one sender share.
+"""A timeout that is shared by all large payloads that one sender uploads at the same time.
 
 The payloads share a connection, so one payload's chunk may be confirmed only after the chunks of
 the others. Any confirmation shows that the broker is responding, so it restarts the timeout for all
@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 
 
 class SharedTimeout:
-    """Ends waits with `TimeoutError` when the broker has answered none of them for `seconds`."""
+    """Raises `TimeoutError` in all waiting blocks once the broker has been silent for `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds

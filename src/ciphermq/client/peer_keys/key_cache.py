@@ -40,7 +40,9 @@ class _VerifiedKey(NamedTuple):
     members: tuple[str, ...] = ()
     """The members, if this is a group's key."""
     exposed: bool = False
-    """Whether this is a group's key that the holder of a revoked certificate has received."""
+    """Whether this is a group's key that was given to a member whose certificate is now revoked. A
+    thief may have such a key, so nothing is encrypted to it.
+    """
 
 
 class KeyCache:
@@ -84,8 +86,8 @@ class KeyCache:
     def _is_current(self, verified: _VerifiedKey) -> bool:
         """Return whether a cached key may still be used.
 
-        It may not once any part of this client, such as a receiver, has seen a newer record, or a
-        newer CRL, which may revoke the key's certificate.
+        The key is outdated once any part of this client, such as a receiver, has seen a newer
+        record for it. It is also outdated by a newer CRL, which may revoke the key's certificate.
         """
         identity, record = self._context.identity, verified.record
         return verified.crls is identity.verifier.revocation_lists and not (
@@ -115,10 +117,10 @@ class KeyCache:
         return cached
 
     async def _fetch(self, client: str) -> _VerifiedKey:
-        # Limit the entry by the wall clock too, because the cache's monotonic clock stands still
-        # while the machine is suspended. This also forces a fetch after the wall clock jumps ahead.
-        # The fetch waits for a connection, so the clock can be checked against the broker's before
-        # a batch is dated with it.
+        # Let the cached key expire by the wall clock too, because the cache's monotonic clock
+        # stands still while the machine is suspended. This has a second benefit if the wall clock
+        # jumps ahead: the key must then be fetched again, which waits for a connection. So the
+        # clock can be compared with the broker's before a batch gets a wrong date.
         until_ms = now_ms() + self._lifetime_ms
         crls = self._context.identity.verifier.revocation_lists
         if ids.group_owner(client) is not None:
@@ -148,11 +150,11 @@ class KeyCache:
             _log.warning(warning)
 
     async def record(self, client: str) -> VerifiedRecord:
-        """Return the newest key record of `client`, verified, and remembered as seen."""
+        """Fetch and verify the newest key record of `client`, and store its version as seen."""
         return await client_record(self._context, client)
 
     async def speaks_for(self, client: str, name: str) -> bool:
-        """Return whether `client` is `name`, or a member in the record of the group `name`.
+        """Return whether `client` is `name` itself, or is a member of the group `name`.
 
         If the cached record doesn't list `client`, the newest record is fetched, which raises as
         `keys` does.

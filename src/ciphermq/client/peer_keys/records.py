@@ -31,11 +31,11 @@ T = TypeVar("T")
 async def client_record(
     context: ClientContext, client: str, *, retry: bool = True, awaited: bool = False
 ) -> VerifiedRecord:
-    """Return the newest key record of `client`, verified, and remembered as seen.
+    """Fetch and verify the newest key record of `client`, and store its version as seen.
 
-    With `retry`, repeat the request while the broker answers `Unavailable`, up to the timeout for
-    sending. With `awaited`, a record that the broker has lost raises `Unavailable` instead of
-    `UnknownReceiver`.
+    With `retry`, repeat the request while the broker answers `Unavailable`, up to the client's
+    `send_timeout`. With `awaited`, a record that the broker has lost raises `Unavailable` instead
+    of `UnknownReceiver`.
 
     Raises `Unavailable`, `UnknownReceiver` or another `KeyRecordError`; `WaitTimeout` without a
     connection.
@@ -96,11 +96,11 @@ async def group_record(
 
 
 async def refetching(context: ClientContext, name: str, fetch: Callable[[], Awaitable[T]]) -> T:
-    """Call `fetch`, which fetches and verifies the record of `name`. Retry after a false rollback.
+    """Call `fetch`, which fetches and verifies the record of `name`, and retry after a race.
 
-    Another task or process of this identity may accept a newer record while the broker's answer is
-    on its way. So an older record proves a rollback only if the newer one was known before the
-    request.
+    A record that is older than one seen before normally means a rollback attack. But another task
+    or process of this identity may accept a newer record while the broker's answer is on its way.
+    So an older record proves a rollback only if the newer one was known before the request.
     """
     known_before = None
     while True:

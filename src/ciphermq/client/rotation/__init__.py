@@ -1,1 +1,1 @@
-"""A client with a rotation schedule deletes its old keys, and those of its groups."""
+"""Key rotation: deletes a client's old decryption keys, and its groups', on a schedule."""

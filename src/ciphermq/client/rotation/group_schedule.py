@@ -1,9 +1,10 @@
 """The key rotation of a group, which follows the schedule of the group's owner.
 
-The owner's first record in each period has a new key, and leaves out the former keys whose
-retention is over. A record doesn't say when its former keys were replaced, and we can't add that
-because released clients must still parse it. So each copy of the owner's identity notes when it
-first saw that a key was replaced. That time may be late, but never too early.
+The owner signs a record that holds the group's current and former keys. The first record in each
+rotation period has a new key, and leaves out the former keys that have been kept long enough. A
+record doesn't say when its former keys were replaced, and we can't add that because released
+clients must still parse it. So each copy of the owner's identity notes when it first saw that a key
+was replaced. That time may be late, but never too early.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from ciphermq.errors import CipherMQError
 from ciphermq.protocol.grouprecord import GroupRecord
 
 Replaced = Mapping[str, int]
-"""When each former key of a group was replaced, by its `_label`."""
+"""When each former key of a group was replaced, keyed by a hash of the key (`_label`)."""
 
 _LABEL: Final = b"CipherMQ/2 group key label\0"
 
@@ -39,30 +40,33 @@ class GroupSchedule:
         self._keys = keys
         self._schedule = keys.schedule
         self.record_days = keys.schedule.offline_days + 1
-        """The longest lifetime of a record, in days. The owner signs a new record every day."""
+        """The longest lifetime of a group's record, in days. That is one day more than the owner
+        may be offline, because a connected owner signs a new record every day.
+        """
 
     def needs_new_key(self, record: GroupRecord) -> bool:
-        """Return whether a period has begun since `record` was signed."""
+        """Return whether a new rotation period has begun since `record` was signed."""
         return record.not_before_ms // DAY_MS < self._schedule.period_of(now_ms() // DAY_MS)
 
     def needs_former_key(self, record: GroupRecord | None) -> bool:
-        """Return whether the owner needs one of its former sealing keys to open `record`.
+        """Return whether the owner needs one of its former private keys to decrypt `record`.
 
-        That key can't be deleted while the record is stored.
+        That private key can't be deleted until the record is replaced.
         """
         own = None if record is None else record.member(self._context.name)
         secret = None if own is None else own.secret
         return secret is not None and secret.key_id != self._keys.current.key_id
 
     def is_past_retention(self, record: GroupRecord) -> bool:
-        """Return whether the schedule may have deleted the owner's key that opens `record`."""
+        """Return whether key rotation may have deleted the owner's private key for `record`."""
         return record.not_before_ms // DAY_MS < self._keys.first_day + self._schedule.every_days
 
     async def cut_off(self, group: str, replaced: Replaced) -> int:
-        """Return the cut-off time: the next record drops the former keys replaced before it."""
+        """Return a cut-off time. The group's next record drops the keys replaced before it."""
         schedule, checked_ms = self._schedule, min(self._keys.checked_ms, now_ms())
-        # A key was in use for one period before it was replaced, and can be dropped only at a later
-        # rotation. So we subtract two periods from the retention.
+        # The retention counts from a key's first use, but we know only when the key was replaced,
+        # one rotation period later. And a key can be dropped only at a rotation, which may take
+        # another period. So we subtract two periods from the retention.
         days = max(self.record_days + 1, schedule.retention_days - 2 * schedule.every_days)
         due_ms = checked_ms - days * DAY_MS
         limit_ms = due_ms - (schedule.limit_days - schedule.retention_days) * DAY_MS
@@ -106,8 +110,10 @@ class GroupSchedule:
 
     @staticmethod
     def dated(former: Sequence[GroupKey], replaced: Replaced, last: GroupRecord) -> dict[str, int]:
-        """Return when each of the `former` keys was replaced, for the record that follows
-        `last`.
+        """Return when each of the `former` keys was replaced, by the key's `_label`.
+
+        A key that `replaced` doesn't list counts as replaced now. `last` is the group's latest
+        record.
         """
         at_ms = max(now_ms(), last.not_before_ms)  # this machine's clock may be behind
         return {label: min(replaced.get(label, at_ms), at_ms) for label in map(_label, former)}

@@ -1,19 +1,20 @@
-"""Deletes an identity's old sealing keys, when a client connects and every hour.
+"""Deletes an identity's old decryption keys, when a client connects and then every hour.
 
 A deleted key can't be restored, so a key is deleted only if three conditions hold:
 
 1. Two clocks agree. This machine's time is trusted if the broker's clock shows the same time, and
-   the process has not seen it jump ahead. Otherwise we use the last trusted time, plus what the
-   steady clock has measured since. So a broker that lies or is unavailable can't stop the deletion.
+   the process has not seen it jump ahead. Otherwise we use the last trusted time, plus what a
+   monotonic clock has measured since. So a broker that lies or is down can't stop the deletion.
    A jump ahead is accepted once the broker has agreed with it for days, or at once if it corrects a
    clock that was visibly behind at the start.
 2. Two checks agree. Each check uses the time of the previous check, which is about an hour ago or
    more. So after downtime, receivers have an hour to open the waiting messages, and an Outbox's
    relay has an hour for its rows.
-3. The broker has a newer key record, and reports no waiting message that may need the key. An
-   incomplete answer keeps the key, and so can an Outbox (`outbox_holds`), but only until the hard
-   limit. The hard limit depends only on the key's day and the schedule, so it also applies to a
-   program that closes before the broker has answered.
+3. The broker has a newer key record, and reports no waiting message that may need the key. The
+   key is also kept if the broker's answer is incomplete, or an Outbox needs it (`outbox_holds`).
+   This condition applies only until the hard limit, `max_retention_days`. That limit depends only
+   on the key's day and the schedule, so it also applies to a program that closes before the broker
+   has answered.
 """
 
 from __future__ import annotations
@@ -35,15 +36,16 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 
 _EARLY_MS: Final = 3 * 3_600_000
-"""A key is due for deletion this long before its retention ends. Deleting it takes two hourly
-checks, and a sender's clock may be behind.
+"""A key is due for deletion this long before its retention period ends. The margin is needed
+because deleting a key takes two hourly checks, and a sender's clock may be behind.
 """
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 
 _JUMP_DAYS: Final = 3
-"""For how many days both clocks must agree on a jump ahead before it is accepted. A corrected clock
-looks like a faulty one, and a fault may go unnoticed for a weekend.
+"""If this machine's clock jumps ahead, the broker's clock must agree with it for this many days
+before old keys are deleted by the new time. A corrected clock looks like a faulty one, and a fault
+may go unnoticed for a weekend.
 """
 
 _log = get_logger("client")
@@ -56,20 +58,22 @@ class _KeyHold(NamedTuple):
     """The day of the oldest key that is still needed."""
     reason: str
     holds_files: bool = True
-    """Whether the key files from before the schedule, whose days are unknown, are needed too."""
+    """Whether the key files from before the rotation schedule are needed too. They have no day, so
+    `day` doesn't cover them.
+    """
 
 
 class _ClockJump(NamedTuple):
     """A jump ahead of this machine's clock, which the broker's clock agrees with."""
 
     steady: clock.SteadyClock
-    """A steady clock that started at the time after the jump."""
+    """A clock that never jumps, started from the time of day after the jump."""
     seen_ms: int
     """When the jump was first seen, according to `steady`."""
 
 
 class KeyRetention:
-    """Deletes the keys of one client's identity."""
+    """Deletes one identity's decryption keys when its rotation schedule says that they are due."""
 
     def __init__(self, context: ClientContext, keys: ScheduledKeys) -> None:
         self._context = context
@@ -78,18 +82,26 @@ class KeyRetention:
         certified_ms = dates.to_ms(context.identity.certificate.not_valid_before_utc)
         known_ms = max(keys.checked_ms, certified_ms)
         self._started_before_ms = known_ms if self._steady() < known_ms - _SKEW_MS else None
-        """The latest time that the identity had seen, if the clock was behind it at the start."""
+        """If this machine's clock was behind at the start, the latest time that the identity had
+        already seen by then. Otherwise None.
+        """
         self._unconfirmed_ms = max(0, self._steady() - known_ms)
-        """How far the steady clock is ahead of the time that has been confirmed."""
+        """By how many milliseconds `_steady` is ahead of the time that has certainly passed."""
         self._jump: _ClockJump | None = None
         self._interrupted_ms: int | None = None
-        """The time that a cancelled check was using, or None if no check was cancelled."""
+        """The time that a cancelled `check` was using to find due keys, or None if no check was
+        cancelled.
+        """
         self._alerted: dict[str, int] = {}
         """For each warning, the day on which it was last logged."""
         self._overdue_ms: int | None = None
-        """When this process first found keys overdue, by the steady clock, or None if none are."""
+        """When this process first found keys that are overdue for deletion, according to `_steady`,
+        or None if no keys are overdue.
+        """
         self._sealed_day: int | None = None
-        """The day of the oldest message that was waiting at the last check, or None."""
+        """The day on which the oldest message that waited at the last check was sent, or None if
+        none waited.
+        """
 
     async def check(self) -> None:
         """Delete the keys that are due. Errors are logged."""
@@ -101,10 +113,10 @@ class KeyRetention:
         await self._context.alerts.set("key_retention", active=is_held)
 
     async def check_without_broker(self) -> None:
-        """Delete the keys that have reached the hard limit, when the client closes early.
+        """Delete the keys that are past `max_retention_days`, without asking the broker.
 
-        Otherwise a broker could make a short-lived program keep its keys forever, by answering too
-        slowly.
+        This runs if the client closes before its first check has finished. Otherwise a broker could
+        make a short-lived program keep its keys forever, by answering too slowly.
         """
         checked_ms = self._interrupted_ms or await self._note_check()
         if checked_ms is not None and self._has_due_keys(checked_ms):
@@ -112,7 +124,7 @@ class KeyRetention:
             await self._delete(checked_ms, [_KeyHold(0, reason)])
 
     def _is_overdue(self) -> bool:
-        """Return whether keys have been due for longer than deleting them normally takes."""
+        """Return whether keys have been due for deletion for longer than deleting them takes."""
         keys, steady_ms = self._keys, self._steady()
         if self._oldest_used_day() >= _first_retained(clock.now_ms(), keys.schedule.retention_days):
             self._overdue_ms = None
@@ -123,9 +135,10 @@ class KeyRetention:
     def _first_used_day(self) -> int:
         """Return the day of the oldest derived key that senders may have used.
 
-        The first seed is backdated by the maximum retention, in case another copy of the identity
-        began its schedule earlier. The backdated keys are kept and deleted like the others, but
-        cause no alert.
+        When a rotation schedule begins, keys are also derived for past days, as far back as the
+        maximum retention, in case another copy of the identity began its schedule earlier. Those
+        keys are kept and deleted like the others, but they cause no alert, because they were
+        probably never used.
         """
         keys = self._keys
         begun = max(keys.file_days, default=None)
@@ -161,7 +174,7 @@ class KeyRetention:
         return keys.oldest_day < _first_retained(checked_ms, keys.schedule.retention_days)
 
     def _warn_of_postdated_seed(self) -> None:
-        """Warn if the seed begins in the future, because the key can't rotate until then.
+        """Warn if the seed of the derived keys is dated in the future: no key changes until then.
 
         We can't repair this here: keys from before a seed's day can't be derived, and a new seed
         would lock out the other copies of the identity.
@@ -219,8 +232,9 @@ class KeyRetention:
         return confirmed_ms
 
     def _follow_jump(self) -> None:
-        """Track a jump ahead of the clock, and restart the steady clock once the jump is
-        accepted.
+        """Track a forward jump of this machine's clock, and accept the new time when it is safe.
+
+        To accept it, `_steady` is replaced with a clock that started after the jump.
         """
         now_ms, jump = clock.now_ms(), self._jump
         if now_ms < self._steady() + _SKEW_MS or not self._broker_agrees(now_ms):
@@ -267,7 +281,8 @@ class KeyRetention:
     async def _replace_record(self) -> None:
         """If the broker has a key record of this client, register the current one.
 
-        Otherwise the broker could go on handing out a former key of a client that only sends.
+        A client that only sends doesn't register its record by itself. The broker could otherwise
+        go on handing out that client's former key, which is about to be deleted.
         """
         context = self._context
         await in_thread(context.identity.key_record, clock.now_ms())

@@ -1,10 +1,10 @@
-"""Asks the broker for the oldest waiting message, because its key must not be deleted yet.
+"""Asks the broker for the oldest undelivered message, before a client deletes old keys.
 
-A deleted key can't be brought back, so an incomplete answer counts as a message that needs every
-key.
+The key that decrypts that message must be kept. A deleted key can't be brought back, so if the
+broker's answer is incomplete, the client assumes that all of its keys are still needed.
 
-A hostile broker gains little by lying. It can lose messages anyway, and the maximum retention
-limits how long it can make a client keep a key.
+A hostile broker gains little by lying. It can lose messages anyway, and it can't make a client keep
+a key beyond `max_retention_days`.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 
 _SURVEY_TIMEOUT: Final = 300.0
-"""The timeout for all requests together, so that a broker can't delay a deletion by answering
-endlessly.
+"""The timeout for all requests of one search together. Without it, a broker could delay the
+deletion of old keys by sending an endless listing.
 """
 _OVERLAP: Final = 20
 """How many queues two consecutive pages of the listing share. Without an overlap, deleting a queue
@@ -39,7 +39,7 @@ between two requests would shift another queue out of the listing.
 
 
 class OldestWaiting(NamedTuple):
-    """The oldest message that waits."""
+    """When the oldest message that waits at the broker was sent, and its queue."""
 
     created_ms: int
     queue: str
@@ -76,8 +76,9 @@ class _PeekedBatch(msgspec.Struct):
 async def oldest_waiting(
     context: ClientContext, concerns: Callable[[str], bool], since_ms: int
 ) -> OldestWaiting | None:
-    """Return the oldest waiting message for a receiver that `concerns` accepts, or None.
+    """Return the oldest message that waits at the broker for certain receivers, or None.
 
+    `concerns` is called with a receiver's name, and returns whether that receiver's messages count.
     Only the queues that this client may see are searched. Messages from before `since_ms` are
     ignored, because their keys are already deleted.
 
@@ -122,9 +123,10 @@ async def _queues(context: ClientContext, since_ms: int) -> AsyncIterator[_Liste
 async def _oldest_in(
     context: ClientContext, queue: _ListedQueue, concerns: Callable[[str], bool], since_ms: int
 ) -> int:
-    """Return the earliest time at which a relevant message in `queue` may have been sealed.
+    """Return the earliest time at which a message in `queue` that counts may have been sent.
 
-    Returns 0 if no relevant message waits.
+    A message counts if `concerns` returns True for one of its receivers. Returns 0 if no such
+    message waits.
     """
     if ids.group_owner(queue.name) not in (None, context.name) and not concerns(queue.name):
         return 0
@@ -133,15 +135,15 @@ async def _oldest_in(
         raise _incomplete(queue)
     if reported_ms == 0 or (reported_ms is None and not (queue.batches or queue.messages)):
         return 0
-    # The reported time covers messages for all receivers. Only the batches themselves can show that
-    # none of them concerns us.
+    # The time that the broker reports is for the whole queue, whoever the receivers are. To find
+    # out that no message is for our receivers, we must look at the batches themselves.
     batches = await _all_batches(context, queue)
     times = [
         batch.created_ms
         for batch in batches
         if batch.created_ms >= since_ms and any(map(concerns, batch.receivers))
-        # Ignore dead letters from senders that we don't accept. Otherwise any client of the CA
-        # could make us keep a key until its hard limit.
+        # Ignore dead letters from senders that we don't accept. Otherwise any client with a valid
+        # certificate could make us keep an old key for the maximum retention.
         if batch.dead is None or batch.dead.reason != SenderNotAllowed.code
     ]
     if reported_ms is None:
@@ -163,8 +165,8 @@ async def _all_batches(context: ClientContext, queue: _ListedQueue) -> list[_Pee
     except (AccessRefused, NotFound):
         return []
     batches = msgspec.convert(rows, list[_PeekedBatch])
-    # If messages are missing, they may have moved to a queue that was listed as empty. So the
-    # batches can't be trusted to be complete.
+    # If the batches have fewer messages than the listing showed, some may have moved to a queue
+    # that was listed as empty, such as a dead-letter queue. So we treat the result as incomplete.
     has_all = sum(batch.messages for batch in batches) >= queue.messages
     return batches if has_all and len(batches) < limits.MAX_PEEK else []
 

@@ -1,1 +1,1 @@
-"""Sending: messages gathered in batches, sealed, published, confirmed."""
+"""Sending: gathers messages into batches, encrypts and publishes them, and awaits confirmation."""

@@ -1,10 +1,11 @@
-"""Decides which messages share a batch, without a clock and without a connection.
+"""Decides which messages share a batch. This module uses no clock and does no I/O.
 
 `Batcher` is for messages that are sent one by one. A single message is sent at once. Messages that
 arrive while others are unconfirmed are held back until at least as many wait as are unconfirmed,
-and are then sent together. A full batch is sent whenever the window has capacity, and so is a batch
-in which one message takes half the space. So latency is low for a few messages, the cost is low for
-many, and there is nothing to configure.
+and are then sent together. A full batch is sent as soon as the limit on unconfirmed batches allows
+it. A batch also counts as full if one message takes more than half of it. So latency is low when
+there are few messages, the cost per message is low when there are many, and there is nothing to
+configure.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ first of them.
 """
 
 DUE_GRAIN: Final = 0.1  # limit
-"""Messages that become due within this time of each other may share a batch. The batch is delivered
-when the last of them is due.
+"""Delayed messages that become due within this time of each other may share a batch. The batch is
+delivered when the last of them is due.
 """
 
 
@@ -45,7 +46,7 @@ class BatchItem:
         self.due_ms = due_ms
         """When the item may first be delivered, or 0 for at once."""
         self.group: BatchGroup[Any] | None = None
-        """The group in which the item waits, or None while it is not in a `Batcher`."""
+        """The future batch in which the item waits, or None while it is not in a `Batcher`."""
 
 
 T = TypeVar("T", bound=BatchItem)

@@ -1,7 +1,7 @@
 """Sends many messages from any iterable.
 
-No future is created for a single message. The messages are split into batches by size, and only the
-batches are awaited.
+No future is created for each individual message. The messages are split into batches by size, and
+only the batches are awaited.
 
 Normally a batch is sent when it is full. For messages that arrive over time, such as lines of
 input, there is the `prompt` mode: waiting messages are sent as soon as there are at least as many
@@ -149,8 +149,10 @@ class BulkSend:
                 yield body
         for body in splitter.rest():
             if self._numbered:
-                # Wait, so that the last batch can list all earlier ones as confirmed. A receiver
-                # then notices their loss even if no further batch follows.
+                # The messages are numbered, and each batch tells the receiver which earlier numbers
+                # the broker has confirmed. Wait, so that the last batch can list all earlier ones.
+                # The receiver then notices if one of them is lost, even if no further batch
+                # follows.
                 await self._wait_confirmed()
             yield body
 
@@ -186,7 +188,7 @@ class BulkSend:
             await asyncio.gather(coming, return_exceptions=True)
 
     async def _wait_for_batch_or(self, coming: asyncio.Future[Chunk | None]) -> None:
-        """Wait until a batch is done, or `coming` has the next messages."""
+        """Wait until a batch is confirmed or has failed, or `coming` has the next messages."""
         done = asyncio.ensure_future(self._batch_done.wait())
         try:
             await asyncio.wait((coming, done), return_when=asyncio.FIRST_COMPLETED)

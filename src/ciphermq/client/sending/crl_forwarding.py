@@ -1,10 +1,10 @@
-"""Tells receivers about this client's CRLs inside the seal, where the broker can't remove them.
+"""Forwards this client's CRLs to receivers, encrypted so that the broker can't remove them.
 
 A hostile broker can withhold a newer CRL, and with it a revocation. So a sender adds its CRL to the
 first batch for each receiver. That batch is visibly larger, and the broker can drop it, so the CRL
 is sent again after 1, 2, 4 … batches, and on each day on which the client sends. If the broker
-drops all larger batches, the receiver can still notice from the CRL number, which every batch
-carries if that setting is on.
+drops all larger batches, the receiver can still notice that its CRL is outdated: with the setting
+`crl_number_in_batches`, every batch carries the number of the sender's CRL.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.protocol.body import Body
 
 MAX_FORWARDED_CRL: Final = 8 * limits.KIB
-"""The largest CRL that a client sends inside a batch: about 150 revoked certificates. In base64, it
-leaves a third of `MAX_PROPERTIES` for the first message's own headers.
+"""The largest CRL that a client sends inside a batch: about 150 revoked certificates. The CRL goes
+into a header of the batch's first message, in base64. This size leaves a third of the limit on
+headers (`MAX_PROPERTIES`) for the application's own.
 """
 
 
@@ -38,8 +39,8 @@ def is_forwarded(crl: RevocationList) -> bool:
 def crl_numbers_to_send(identity: Identity) -> dict[str, int]:
     """Return the CRL numbers that this identity's batches carry, by CA.
 
-    Receivers of older releases don't know the header, and pass it to their application. So it is
-    sent only if the CA or the identity switches it on.
+    The numbers are sent in a header that receivers of older releases don't know, and would pass to
+    their application. So a number is sent only if its CRL or the identity's settings ask for it.
     """
     return {
         crl.issuer_id: crl.number

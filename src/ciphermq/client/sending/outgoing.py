@@ -1,4 +1,4 @@
-"""Checks a message's payload and times as an application gives them."""
+"""Checks and converts the payload, headers, expiry and delay that an application gives."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def expiry_ms(sent_ms: int, ttl: Seconds | None) -> int:
 
 
 def due_ms(sent_ms: int, delay: Seconds | None, at: datetime | None, expires_ms: int = 0) -> int:
-    """Return when a message sent at `sent_ms` is due: after `delay` seconds, or at `at`.
+    """Return when a message sent at `sent_ms` may be delivered: after `delay`, or at `at`.
 
     Returns 0 if the message may be delivered at once, as when `at` is in the past. A time without a
     time zone is local time. Raises `UsageError` for an invalid delay, and for a message that would

@@ -1,8 +1,9 @@
-"""Sends several large payloads from memory at the same time, and their manifests in order.
+"""Sends several large in-memory payloads concurrently, but keeps their messages in order.
 
-Sending a payload takes three round trips to the broker, so sending one at a time would leave both
-ends idle. The chunks may arrive in any order, but the manifests are sent in the order in which the
-application sent the payloads.
+A large payload is uploaded in chunks, followed by a small message that describes them, the
+manifest. That takes three round trips to the broker, so sending one at a time would leave the
+sender and the broker idle. The chunks may arrive in any order, but the manifests are sent in the
+order in which the application sent the payloads.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ sizes.
 
 
 class PayloadPoster:
-    """The payloads that one `Sender` sends from memory."""
+    """Sends the large in-memory payloads of one `Sender`, several at a time."""
 
     def __init__(self, payloads: PayloadSender, manifest_stream: PublishStream) -> None:
-        """Send with `payloads`, and publish the manifests in order on `manifest_stream`."""
+        """Upload with `payloads`. Each payload's final message goes on `manifest_stream`."""
         self._payloads = payloads
         self._manifest_stream = manifest_stream
         self._in_flight: dict[asyncio.Task[str], int] = {}
@@ -50,7 +51,7 @@ class PayloadPoster:
                 await self._ended.wait()
 
     def post(self, message: OutgoingMessage, ttl: Seconds | None, due_ms: int) -> asyncio.Task[str]:
-        """Begin to send a payload, and return the task that ends when its manifest is confirmed."""
+        """Begin to send a large payload. Return a task that ends when the broker confirms it."""
         sending = asyncio.get_running_loop().create_task(
             self._payloads.send(
                 BytesContent(message.payload),

@@ -1,9 +1,12 @@
-"""Sends a payload larger than a batch: its chunks first, then its manifest.
+"""Sends a payload that is too large for a batch: first its chunks, then a manifest.
+
+The manifest is the message that the receiver's queue gets. It describes the chunks, which wait in a
+separate queue.
 
 The chunks are confirmed one by one, so a lost connection costs only what was in flight. A sender
 that was killed asks the broker how many chunks it has, and continues after them if the file is
-still the same (`record`). Each chunk is read and hashed in another thread while the one before is
-sealed.
+still the same (see `ciphermq.client.payloads.record`). Each chunk is read and hashed in another
+thread while the one before is sealed.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ _MAX_CHANGES: Final = 3
 _PAUSE: Final = 0.5
 """Seconds before a request is sent again."""
 _DISCARD_TIMEOUT: Final = 2.0
-"""Seconds for deleting the chunks of a payload that is abandoned."""
+"""The timeout, in seconds, for deleting the uploaded chunks of an abandoned payload."""
 
 _log = get_logger("client")
 
@@ -83,12 +86,12 @@ class PayloadSender:
         self._shared_timeout = SharedTimeout(to_seconds(timeout))
         self._window = window
         self.manifest_id: bytes | None = None
-        """A preset batch id for the manifest, or None. Only a sender of a single payload
-        sets it.
+        """The batch id to use for the payload's final message (its manifest), or None to make a new
+        one. It is set only if this sender sends a single payload.
         """
 
     def check(self, message: OutgoingMessage) -> None:
-        """Raise `BatchTooLarge` when the message's headers leave no space for the manifest."""
+        """Raise `BatchTooLarge` if the headers leave no space for the one that lists the chunks."""
         encoded_size(PayloadManifest(0, 1, 1, 1, "0" * 64).message(*_properties(message)))
 
     async def send_file(
@@ -149,9 +152,10 @@ class PayloadSender:
         due_ms: int = 0,
         after: Collection[asyncio.Task[str]] = (),
     ) -> str:
-        """Send content that no other process could resume, with the properties of `message`.
+        """Send `content` with the headers of `message`. No other process can resume this upload.
 
-        The manifest is sent only after the tasks in `after` have ended.
+        The chunks are uploaded at once, but the message that refers to them is sent only after the
+        tasks in `after` have ended.
         """
         record = UploadRecord()
         if self.manifest_id is not None:
@@ -194,8 +198,8 @@ class PayloadSender:
             refused = isinstance(error, Refused)
             if refused and not record.begun:
                 raise
-            # The chunks are useless if the manifest is certainly not stored: it was refused, or was
-            # never sent.
+            # The uploaded chunks are useless if the message that refers to them (the manifest) is
+            # certainly not stored, because it was refused or was never sent.
             useless = refused or not record.batch_id
             if useless and (not record.lasts or isinstance(error, _Changed)):
                 await self._discard(record.payload)
@@ -231,7 +235,8 @@ class PayloadSender:
         """Declare the queue for the chunks, and return how many chunks the broker already has.
 
         Returns None if an earlier process has sent the message, and its chunks are no longer
-        needed. If the broker would refuse the message, it refuses the declaration.
+        needed. The declaration names the message's route, so a broker that would refuse the message
+        does so now, before the upload.
         """
         queue = naming.queue_of(self._context.name, record.payload)
         stored = 0
@@ -255,8 +260,8 @@ class PayloadSender:
         # The broker's answer to the DECLARE below also confirms that the counted chunks are on
         # disk.
         to = self._route
-        # If an earlier process may have sent the manifest, the broker must not check the route,
-        # because the route may have been removed since.
+        # If an earlier process may already have sent the payload's final message, the broker must
+        # not check that message's route, because the route may have been removed since.
         route = (
             None
             if record.batch_id
@@ -268,8 +273,9 @@ class PayloadSender:
         return stored
 
     async def _ask(self, kind: type[frames.Request], **members: Any) -> Any:
-        """Send a request and return its answer. Retry until the timeout while it is
-        `Unavailable`.
+        """Send a request and return its answer.
+
+        While the broker answers `Unavailable`, retry until the sender's timeout.
         """
         loop = asyncio.get_running_loop()
         end = loop.time() + self._shared_timeout.seconds
@@ -282,7 +288,7 @@ class PayloadSender:
                 await asyncio.sleep(_PAUSE)
 
     async def _discard(self, payload: int) -> None:
-        """Delete the chunks of a payload that was abandoned before its manifest was stored.
+        """Delete the uploaded chunks of a payload whose message was refused or never sent.
 
         If this fails, the broker deletes them after some days.
         """
@@ -339,8 +345,8 @@ class PayloadSender:
             self._shared_timeout.answered()
             sealed.confirmed()
         except ConflictingDuplicate:
-            # An earlier process has stored this manifest. Ours differs only because it was
-            # resealed.
+            # An earlier process has already stored this message under the same batch id. Our bytes
+            # differ only because we have encrypted it again, so this counts as success.
             pass
         except TimeoutError:
             reason = f"the message was not confirmed within {self._shared_timeout.seconds:g} s"
@@ -456,7 +462,8 @@ class _Upload:
     def _done(self, number: int, size: int, error: BaseException | None) -> None:
         self._in_flight.pop(number, None)
         if isinstance(error, ResourceLimit):
-            # A stream's size can't be checked in advance, so the broker may refuse a chunk.
+            # The size of a file object can't be checked in advance, so the broker may refuse a
+            # chunk once the payload exceeds its limit.
             error = BatchTooLarge(str(error))
         if error is not None:
             self._error = self._error or error

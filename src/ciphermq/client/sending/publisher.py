@@ -1,4 +1,4 @@
-"""Sends sealed batches in order until the broker has stored or refused each.
+"""Publishes encrypted batches in order, and retries until the broker stores or refuses each.
 
 `PublishWindow` decides what is sent when. `OrderedPublisher` adds the clock, the connection and the
 waiting callers.
@@ -29,8 +29,9 @@ from ciphermq.errors import (
 from ciphermq.protocol.cmq2.frames import PublishFrame
 
 SEND_WINDOW_BYTES: Final = 8 * limits.MIB  # limit
-"""The bytes of unconfirmed batches at which a sender stops sending more. A batch's timeout runs
-while earlier batches cross the network, and this much takes a minute at 1.1 Mbit/s.
+"""A sender stops sending once its unconfirmed batches have this many bytes. The limit exists
+because a batch's timeout runs while earlier batches cross the network. This much takes a minute at
+1.1 Mbit/s.
 """
 
 
@@ -41,19 +42,22 @@ error.
 
 
 class PublishStream:
-    """The batches of one sender, which stay in order. Streams don't wait for each other."""
+    """The batches of one sender, which must stay in order. Streams don't wait for each other."""
 
     def __init__(
         self, window: int, on_done: Callable[[], None] | None = None, *, for_callers: bool = False
     ) -> None:
         """Allow `window` unconfirmed batches. Call `on_done` when one is confirmed or fails.
 
-        Set `for_callers` if the stream's errors reach the application, which takes a refusal to
-        mean that the message is not stored.
+        Set `for_callers` if the stream's errors reach the application. The application takes a
+        refusal to mean that its message is not stored, so it gets `ConnectionLost` instead when
+        that is uncertain.
         """
         self.for_callers = for_callers
         self.transient = False
-        """Whether the stream's batches are transient. See `InFlightBatch.transient`."""
+        """Whether the broker may forward this stream's batches without storing them. See
+        `InFlightBatch.transient`.
+        """
         self._window = window
         self._lock = asyncio.Lock()
         self._done = asyncio.Event()
@@ -64,7 +68,7 @@ class PublishStream:
         """The total size of the unconfirmed batches."""
 
     def reserve(self) -> Self:
-        """Return an async context manager that waits until the window can take one more batch.
+        """Return an async context manager that waits until one more batch may be sent.
 
         Inside its block, no other caller seals or sends on this stream.
         """
@@ -109,8 +113,8 @@ class _WaitingSender(NamedTuple):
 class OrderedPublisher:
     """Publishes all of a client's batches, those of each stream in order.
 
-    A client has a single publisher, because publishes are numbered per connection. The publisher is
-    a `reconnect.ConnectionListener`.
+    A client has a single publisher, because all publishes on a connection share one sequence of
+    numbers. The publisher is a `reconnect.ConnectionListener`.
     """
 
     def __init__(self, connection: ReconnectingConnection, max_unconfirmed: int) -> None:
@@ -120,7 +124,7 @@ class OrderedPublisher:
         self._window = PublishWindow(max_unconfirmed)
         self._waiting: dict[InFlightBatch, _WaitingSender] = {}
         self._current: BrokerConnection | None = None
-        """The connection on which the window's unconfirmed batches were sent."""
+        """The connection on which batches are sent and answered now, or None."""
         self._next: BrokerConnection | None = None
         """The connection to switch to once all batches on the current one are answered."""
         self._timer: asyncio.TimerHandle | None = None
@@ -139,9 +143,9 @@ class OrderedPublisher:
     ) -> InFlightBatch:
         """Send a batch after the earlier batches of its stream.
 
-        `on_done` is called when the batch is stored, finally refused, or abandoned. It is abandoned
-        after `timeout` seconds, with an error that refers to it as `what`. The broker delivers it
-        at `due_ms`.
+        `on_done` is called when the batch is stored, refused for good, or abandoned. The batch is
+        abandoned after `timeout` seconds, with an error message that calls it `what`. If `due_ms`
+        is not 0, the broker delays the delivery until that time.
         """
         batch = InFlightBatch(stream, sealed, due_ms, stream.transient)
         timer = None
@@ -184,7 +188,10 @@ class OrderedPublisher:
         self.abandon(batch, self.timeout_error(reason, stream, uncertain=batch.maybe_stored))
 
     def refusal(self, stream: PublishStream | None) -> Refused | None:
-        """Return the temporary refusal that holds `stream` back, or None, as when disconnected."""
+        """Return the broker's temporary refusal that holds `stream` back.
+
+        Returns None if there is no such refusal, or no connection.
+        """
         return None if self._connection.current is None else self._window.refusal(stream)
 
     def timeout_error(
@@ -220,8 +227,8 @@ class OrderedPublisher:
     def sending(self) -> Iterator[None]:
         """Wrap a send, and raise `ConnectionLost` if the client is closed while it runs.
 
-        A `UsageError` would be wrong: the caller made no mistake, and a part of the send may be
-        stored.
+        A closed client raises `UsageError`, which would be wrong here: the caller made no mistake,
+        and the broker may have stored a part of what was being sent.
         """
         try:
             yield
@@ -280,7 +287,7 @@ class OrderedPublisher:
             self._advance()
 
     def ending(self, connection: BrokerConnection) -> None:
-        """Nothing to do: `detach` follows."""
+        """Do nothing. The batches are handled in `detach`, once the connection has ended."""
 
     def settled(self, connection: BrokerConnection) -> bool:
         """Return whether no batch awaits an answer on that connection."""
@@ -319,7 +326,7 @@ class OrderedPublisher:
         self._send_next()
 
     def _check_obstacles(self) -> None:
-        """Abandon the batches that need a feature which this broker's release lacks."""
+        """Fail the batches that need a feature which the connected broker is too old to have."""
         connection = self._current
         if connection is None:
             return
@@ -332,13 +339,15 @@ class OrderedPublisher:
     def _final_error(self, batch: InFlightBatch, error: CipherMQError) -> CipherMQError:
         """Return the error to report for a batch that has finally failed with `error`.
 
-        If an earlier attempt got no answer, a refusal doesn't prove that the batch is not stored:
-        it may have expired since, or its sender may have lost a right. An application then gets
-        `ConnectionLost`.
+        If an earlier attempt got no answer, that attempt may have been stored although this one was
+        refused. For example, the batch may have expired in between, or its sender may have lost a
+        permission. The application then gets `ConnectionLost`, which says that the outcome is
+        unknown.
         """
         waiting = self._waiting.get(batch)
         for_caller = waiting is not None and waiting.stream.for_callers
-        # A conflict leaves no doubt: the broker has other bytes under this id, so not ours.
+        # `ConflictingDuplicate` leaves no doubt: the broker has a different batch under this id, so
+        # ours is not stored.
         if not for_caller or not batch.maybe_stored or isinstance(error, ConflictingDuplicate):
             return error
         doubt = ConnectionLost(

@@ -1,4 +1,4 @@
-"""Sealing a client's batches.
+"""Seals a client's batches: encrypts them for their receivers, and signs them.
 
 A batch gets its id when it is sealed, and is sealed only once. Every attempt sends the same bytes,
 so the broker can deduplicate them by their id.
@@ -28,15 +28,16 @@ from ciphermq.protocol.envelope import check_header_size
 from ciphermq.protocol.numbering import Numbering, Run
 
 _RECENT_ROUTES: Final = 256
-"""How many prepared routes are cached after their senders are gone. Requests, replies, Celery and
-many applications create a new sender for each message.
+"""How many routes' sealing state (`_PreparedRoute`) stays cached after their senders are gone. The
+cache helps because requests, replies, Celery and many applications create a new sender for each
+message.
 """
 
 _token_log = get_logger("client.token")
 
 
 class Route:
-    """Where a sender's batches go, and who can open them."""
+    """Where a sender's batches go, and which receivers can decrypt them."""
 
     __slots__ = ("exchange", "prepared", "routing_key", "stream", "to")
 
@@ -49,7 +50,9 @@ class Route:
         self.prepared: _PreparedRoute | None = None
         """What the `Sealer` has cached for this route."""
         self.stream: StreamNumbers | None = None
-        """The numbering of this route's messages, or None until the first message is numbered."""
+        """The counter that numbers this route's messages, so that receivers notice gaps. It is None
+        until the first message is numbered.
+        """
         for client in self.to:
             ids.check_receiver(client)
         if not 0 < len(self.to) <= limits.MAX_RECEIVERS:
@@ -81,8 +84,8 @@ class Route:
             route = cls(to, exchange, arguments.name("routing_key", routing_key))
         else:
             route = cls(to, "", arguments.name("queue", queue))
-        # The constructor doesn't check this, because an Outbox that already contains an oversized
-        # route must still open.
+        # The constructor doesn't make this check, because an existing Outbox may contain a route
+        # that is too large, and must still be usable.
         check_header_size(
             route.to, sender=sender, exchange=route.exchange, routing_key=route.routing_key
         )
@@ -90,18 +93,18 @@ class Route:
 
 
 class SealedBatch(NamedTuple):
-    """A batch as it is sent."""
+    """An encrypted and signed batch, ready to be published."""
 
     batch_id: bytes
     data: bytes
     numbered: bool = False
-    """Whether the batch carries message numbers."""
+    """Whether the batch's messages carry sequence numbers, with which receivers notice gaps."""
     confirmed: Callable[[], None] = lambda: None
     """The function to call when the broker has confirmed the batch."""
 
 
 class _PreparedRoute:
-    """What all batches of a route share. It is computed once, and reused while it `holds`."""
+    """The sealing state that all batches of a route share. It is reused until it is outdated."""
 
     def __init__(
         self, identity: Identity, route: Route, keys: list[ReceiverKey], now_ms: int
@@ -119,8 +122,8 @@ class _PreparedRoute:
         self.forwarded_crls = tuple(filter(is_forwarded, self._lists))
         self.crl_numbers = crl_numbers_to_send(identity)
         self.numbered = numbers_messages(identity) and not ids.reply_queue_owner(route.routing_key)
-        """Whether messages are numbered. Replies never are, because a reply to a requester that has
-        gone is dropped, and that must not look like a gap.
+        """Whether the messages get sequence numbers. Replies never do: a reply to a requester that
+        has gone is dropped, and the missing number would look like a lost message.
         """
         self.sealer = BatchSealer(
             sender=identity.name,
@@ -131,7 +134,7 @@ class _PreparedRoute:
         )
 
     def holds(self, identity: Identity, keys: list[ReceiverKey], now_ms: int) -> bool:
-        """Return whether nothing has changed since the route was prepared."""
+        """Return whether the certificate is still valid, and no key or CRL has changed."""
         return (
             now_ms in self._valid_ms
             and self._keys == keys
@@ -142,7 +145,9 @@ class _PreparedRoute:
 
 
 class Sealer:
-    """Seals one client's batches in the event loop's thread. A large batch takes about 0.5 ms.
+    """Encrypts and signs one client's batches, in the event loop's thread.
+
+    A large batch takes about 0.5 ms.
 
     Sealing in another thread would cost a fifth more, and would hardly run in parallel, because
     sealing holds the GIL most of the time. A thread is used only if a hardware token signs, because
@@ -159,7 +164,7 @@ class Sealer:
 
     @property
     def numbers(self) -> bool:
-        """Whether this client numbers its messages."""
+        """Whether this client numbers its messages, so that receivers notice missing ones."""
         return numbers_messages(self._context.identity)
 
     async def seal_next(
@@ -172,10 +177,10 @@ class Sealer:
         *,
         batch_id: bytes | None = None,
     ) -> SealedBatch:
-        """Like `seal`, but also number the messages if this client has numbering on.
+        """Like `seal`, but also give the messages sequence numbers, if this client uses them.
 
-        Messages that expire or are delayed get no numbers. An honest broker drops or holds them,
-        which would look like a gap.
+        Messages that expire or are delayed get no numbers. Even an honest broker drops such
+        messages or holds them back, which would look like a loss to the receiver.
         """
         prepared = route.prepared or self._prepare(route, keys, now_ms())
         if not prepared.numbered or expires_ms or due_ms:
@@ -212,11 +217,13 @@ class Sealer:
     ) -> SealedBatch:
         """Seal `body` to the `keys` of the route's receivers. By default, `batch_id` is a new id.
 
-        The batch goes without its `numbering` if that doesn't fit: see `Body.with_numbering`.
+        If the sequence numbers in `numbering` don't fit into the batch, they are left out: see
+        `Body.with_numbering`.
 
-        If a token must sign and is unavailable, waits for it up to the client's timeout for
-        sending, then raises `TokenAway`. Raises `CertificateError` or `ClockWrong` when receivers
-        would refuse what this client seals now, `BatchExpired` when these messages have expired.
+        If a hardware token must sign and is unavailable, this waits for it up to the client's
+        `send_timeout`, and then raises `TokenAway`. Raises `CertificateError` or `ClockWrong` if
+        receivers would refuse what this client signs now, and `BatchExpired` if the messages have
+        expired.
         """
         now = now_ms()
         prepared = self._prepare(route, keys, now)
@@ -241,7 +248,7 @@ class Sealer:
         return SealedBatch(batch_id, data, numbered is not None)
 
     async def _with_token(self, seal: Callable[[], bytes]) -> bytes:
-        """Call `seal` in a thread, again and again while the token is unavailable."""
+        """Call `seal` in a thread, and retry while the hardware token is unavailable."""
         loop = asyncio.get_running_loop()
         deadline, warned = loop.time() + self._context.timeouts.send, False
         while True:

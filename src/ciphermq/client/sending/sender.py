@@ -52,8 +52,9 @@ besides its own bytes.
 _SURELY_LARGE: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
 """A payload above this size doesn't fit into a batch, even without headers."""
 _TOGETHER: Final = 0.05
-"""If all messages of a batch time out within this many seconds, they fail together. The batch can
-then be withdrawn, and each error can say that its message was not stored.
+"""If all messages of a batch time out within this many seconds of each other, they fail together.
+The whole batch can then be withdrawn, so if it has not been sent yet, each error can say for
+certain that its message was not stored.
 """
 
 
@@ -68,7 +69,7 @@ class _UnconfirmedMessage(BatchItem):
         super().__init__(size, expires_ms, due_ms=due_ms)
         self.message = message
         self.deadline = deadline
-        """When its timeout ends, by the loop's clock."""
+        """When the message's timeout ends, by the event loop's clock."""
         self.answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.batch: _SharedBatch | None = None
         """The message's batch, or None until sealing begins."""
@@ -157,11 +158,11 @@ class Sender:
         self._poster = PayloadPoster(payloads, self._stream)
         self._closed = False
         self._key_refusal: Unavailable | None = None
-        """The broker's refusal to look up the receivers' keys, while messages wait for
-        those keys.
+        """The error with which the broker has temporarily refused to look up the receivers' keys,
+        or None if no message is waiting for that reason.
         """
         self._batch_id: bytes | None = None
-        """See `preset_id`."""
+        """The id for this sender's only batch, if `preset_id` has set one."""
 
     # --- one by one -------------------------------------------------------------------------
 
@@ -288,8 +289,9 @@ class Sender:
                 await self._wake.wait()
         self._task = None
         if (prepared := self.route.prepared) is not None:
-            # Prepare the next batch's key encapsulation. `call_soon` runs it after the connection's
-            # write, so the work overlaps with the broker storing this batch.
+            # Do the public-key operation (the key encapsulation) for the next batch in advance.
+            # `call_soon` runs it after the connection has written this batch, so the work overlaps
+            # with the broker storing this batch.
             self._loop.call_soon(prepared.sealer.encapsulate_ahead)
 
     async def _send_batch(self) -> bool:
@@ -316,7 +318,8 @@ class Sender:
             _fail(group, error)
             return True
         if batch.waiting:
-            # No caller waits any more if all gave up while we waited for a hardware token.
+            # `waiting` is 0 if all callers gave up while we waited for a hardware token. The batch
+            # is then not sent.
             self._unconfirmed += batch.count
             batch.in_flight = self._publisher.send(
                 self._stream,
@@ -358,8 +361,9 @@ class Sender:
         batch.done(sealed.batch_id, error)
 
     def _take(self) -> BatchGroup[_UnconfirmedMessage] | None:
-        # The batches of `send_many` don't count as unconfirmed here. Some may always be in flight,
-        # and would hold single messages back.
+        # The batcher holds a partial batch back while more messages than it has are unconfirmed.
+        # The messages of `send_many` are not counted for that, because some of them may always be
+        # in flight, and would delay single messages indefinitely.
         group = self._batcher.take(self._unconfirmed)
         if group is not None:
             self._message_left.set()
@@ -401,8 +405,8 @@ class Sender:
         each confirmation, not to the whole file.
 
         Args:
-            file: A path, or a binary file object such as a pipe. It is read to its end, whatever
-                size it states, and a non-blocking one is waited for.
+            file: A path, or a binary file object such as a pipe. The file is read to its end,
+                whatever size it reports. If it is non-blocking, the sender waits for its data.
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
             ttl: The time to live, counted from the end of the upload. The default is the sender's.
@@ -478,9 +482,9 @@ class Sender:
     ) -> int:
         """Send many messages in order, and wait until the broker has them all on disk.
 
-        This gives the most throughput, because single messages are not tracked. When a batch fails,
-        the sender takes no more messages, waits for the batches in flight, and raises the first
-        error. Earlier batches stay stored.
+        This gives the most throughput, because the sender tracks only batches, not individual
+        messages. When a batch fails, the sender takes no more messages, waits for the batches in
+        flight, and raises the first error. Earlier batches stay stored.
 
         Args:
             messages: An iterable or asynchronous iterable of payloads or `OutgoingMessage` objects.
@@ -632,7 +636,8 @@ class Sender:
         refused = self._publisher.refusal(self._stream) is not None
         state = "sent" if sent else "not taken" if refused else "not sent"
         if shared and not sent:
-            # The batch is still sent, because the callers of its other messages still wait.
+            # The batch will still be sent, because the callers of its other messages are still
+            # waiting.
             state += ", but it may still arrive"
         reason = f"the message ({state}) was not confirmed within {self._timeout:g} s"
         error = self._timeout_error(reason, uncertain=sent or shared)
@@ -666,7 +671,8 @@ class Sender:
 def preset_id(sender: Sender, batch_id: bytes) -> None:
     """Set the batch id of a new sender that will send just one message.
 
-    If the payload may be too large for a batch, `batch_id` must be a valid manifest id.
+    If the payload may be too large for a batch, `batch_id` must have the form that
+    `ciphermq.protocol.payload.batch_id` gives to the message of a large payload.
     """
     sender._batch_id = sender._payloads.manifest_id = batch_id  # noqa: SLF001 - no public API
 

@@ -1,4 +1,4 @@
-"""Splits many messages into batches, by their sizes alone."""
+"""Splits a long sequence of messages into batches, by size and count."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CHUNK: Final = limits.MAX_BATCH_MESSAGES
 
 
 class BatchSplitter:
-    """Splits many messages into the plaintexts of batches."""
+    """Groups many messages into bodies. A body is the unencrypted content of one batch."""
 
     def __init__(
         self, batch_bytes: int = limits.SEND_BATCH, most: int = limits.MAX_PLAINTEXT
@@ -40,13 +40,15 @@ class BatchSplitter:
         self._size = 0
         """The total encoded size of the waiting messages, including their overhead."""
         self._plain = True
-        """Whether all waiting messages are known to be bare payloads, with no properties."""
+        """Whether all waiting messages are known to be plain bytes, without headers or a content
+        type.
+        """
         self._done = 0
         self._span_headers = tracing.current_span_headers()
 
     @property
     def waiting(self) -> int:
-        """Messages that are not in any body yet."""
+        """The number of messages that are not in any body yet."""
         return len(self._waiting)
 
     def feed(self, messages: list[Payload | OutgoingMessage]) -> Iterator[Body]:
@@ -82,7 +84,7 @@ class BatchSplitter:
     def _measured(
         self, messages: list[Payload | OutgoingMessage]
     ) -> tuple[list[bytes | OutgoingMessage], list[int], bool]:
-        """Return the checked messages, their sizes, and whether all are bare payloads."""
+        """Return the checked messages, their encoded sizes, and whether all are plain bytes."""
         if self._span_headers:
             messages = [self._with_span(message) for message in messages]
         if set(map(type, messages)) == {bytes}:

@@ -1,4 +1,4 @@
-"""The numbers that a sender gives its messages, so that receivers notice gaps.
+"""The sequence numbers that a sender gives its messages, so that receivers notice missing ones.
 
 A stream is the sequence of messages that one client sends by one route. Its id is random, so
 processes that share an identity, or a process that is restored from a backup, never continue each
@@ -16,18 +16,21 @@ from ciphermq.protocol.numbering import MAX_CONFIRMED, new_stream
 from ciphermq.protocol.spans import Spans
 
 SENDER_STREAMS: Final = 10_000  # limit
-"""How many routes' message numbering a client remembers. Above this, the least recently used route
-is forgotten, and later begins a new stream.
+"""How many routes a client remembers the sequence numbers of. Above this, the least recently used
+route is forgotten, and its next message begins a new sequence.
 """
 
 
 def numbers_messages(identity: Identity) -> bool:
-    """Return whether this identity numbers its messages."""
+    """Return whether this identity gives its messages sequence numbers."""
     return identity.settings.numbers_messages(identity.verifier.authorities)
 
 
 class StreamNumbers:
-    """The sender's state of one stream. The three attributes are enough to resume the stream."""
+    """The sequence numbers of one stream: the messages that a client sends by one route.
+
+    The three attributes are enough to resume the stream.
+    """
 
     __slots__ = ("confirmed", "next", "stream")
 
@@ -57,14 +60,17 @@ class StreamNumbers:
 
 
 class SenderStreams:
-    """A client's streams. They outlive its senders, which a program may create for each message."""
+    """A client's message sequences, one for each route.
+
+    They outlive the client's senders, because a program may create a new sender for each message.
+    """
 
     def __init__(self) -> None:
         self._streams: dict[tuple[tuple[str, ...], str, str], StreamNumbers] = {}
         """The streams by route, least recently used first."""
 
     def of(self, to: tuple[str, ...], exchange: str, routing_key: str) -> StreamNumbers:
-        """Return the stream of a route."""
+        """Return the sequence numbers of a route, and begin a new sequence if it has none."""
         key = tuple(sorted(to)), exchange, routing_key
         numbers = self._streams.pop(key) if key in self._streams else StreamNumbers()
         self._streams[key] = numbers

@@ -1,4 +1,4 @@
-"""Decides which unconfirmed batch is sent next, without a clock or a connection.
+"""Decides which unconfirmed batch is sent next. This module uses no clock and does no I/O.
 
 The broker identifies publishes by their numbers, which start again on each connection.
 `PublishWindow` numbers the batches on the current connection, and keeps each until it is confirmed
@@ -6,7 +6,7 @@ or finally refused. It resends a batch, always in its original order, in three c
 
 * The connection ended. The same bytes are sent on the next connection. The broker deduplicates by
   batch id, so a batch that had arrived is confirmed again, but not stored again.
-* The refusal is temporary, as with a full queue. The batch's stream waits a while, and then
+* The refusal is temporary, as with a full queue. The batch's sender waits a while, and then
   continues with that batch.
 * An earlier batch was refused. To keep the order, the broker refuses all later batches on the
   connection until it sees the `restart` flag.
@@ -53,8 +53,8 @@ class InFlightBatch:
     due_ms: int = 0
     """When the broker may first deliver the batch, or 0 for at once."""
     transient: bool = False
-    """Whether the broker may skip storing the batch. The broker can't deduplicate such a batch, so
-    it is sent only once.
+    """Whether the broker may forward the batch without storing it. The broker can't deduplicate
+    such a batch, so it is not resent after a lost connection.
     """
     abandoned: bool = False
     """Whether the caller has stopped waiting. An abandoned batch is not sent again."""
@@ -68,7 +68,7 @@ class InFlightBatch:
 
     @property
     def maybe_stored(self) -> bool:
-        """Whether the broker may have stored it."""
+        """Whether the broker may have stored the batch."""
         return self.sent or self.unanswered
 
 
@@ -82,7 +82,7 @@ class NextPublish(NamedTuple):
 
 @dataclass(slots=True)
 class _RefusedStream:
-    """The state of a stream whose first batch the broker has refused temporarily."""
+    """The retry state of a sender whose batch the broker has refused temporarily."""
 
     backoff: Backoff
     error: Refused
@@ -108,7 +108,9 @@ class PublishWindow:
         self._next_seq = 1
         self._next_order = 1
         self._refused = False
-        """Whether a batch was refused. Then nothing is sent until all batches are answered."""
+        """Whether the broker has refused a batch. Nothing more is then sent until all batches in
+        flight have been answered.
+        """
         self._restart = False
         self._delays = True
         self._max_plaintext = limits.MAX_PLAINTEXT
@@ -197,8 +199,9 @@ class PublishWindow:
     # --- sending ----------------------------------------------------------------------------
 
     def next(self, now: float) -> NextPublish | None:
-        """Return the next batch to send, which then counts as sent, or None when none may
-        be sent.
+        """Return the next batch to send, or None if none may be sent now.
+
+        The returned batch counts as sent from now on.
         """
         if len(self._sent) >= self._limit or self._refused:
             return None
@@ -218,7 +221,7 @@ class PublishWindow:
         return None
 
     def next_time(self) -> float | None:
-        """Return when `next` should be called again to retry a refused stream.
+        """Return when to call `next` again, to retry a batch that was temporarily refused.
 
         Returns None if only an event can change anything: an answer, a connection or a new batch.
         """

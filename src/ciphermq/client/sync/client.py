@@ -1,4 +1,4 @@
-"""The client without ``async``."""
+"""The blocking client, which runs the async client in a thread."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ class Client(BlockingAdministration):
     messages. Requests of a closed client raise `UsageError`.
 
     While the broker can't serve a request, it answers `Unavailable`. A request that is safe to
-    repeat is then retried until its timeout, and other requests raise the error at once. If a
-    client would not be allowed to see a name, it gets `AccessRefused` instead of `NotFound`, even
-    if the name doesn't exist.
+    repeat is then retried until its timeout, and other requests raise the error at once. A client
+    that asks about a queue or exchange that it may not see gets `AccessRefused`, not `NotFound`,
+    even if there is none of that name.
     """
 
     def __init__(self, loop: Loop, client: connection.Client) -> None:
@@ -83,7 +83,8 @@ class Client(BlockingAdministration):
 
         Args:
             to: The client or group that can open the messages, or up to 32 of them. Without
-                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+                `queue`, `exchange` and `routing_key`, the messages go to each receiver's own queue,
+                its inbox queue.
             **options: `queue`, `exchange`, `routing_key`, `ttl`, `timeout`, `window` and
                 `batch_bytes`, which are passed to `ciphermq.Client.sender`.
 
@@ -104,7 +105,7 @@ class Client(BlockingAdministration):
         return V1Peers(self._loop, self._client.v1)
 
     onex = v1
-    """The name that `v1` had in the first release."""
+    """An alias of `v1`, which had this name in the first release."""
 
     @property
     def groups(self) -> Groups:
@@ -139,8 +140,8 @@ class Client(BlockingAdministration):
             queue: The queue. The default is this client's inbox queue.
             inbox: An Inbox, which filters out messages that are already done. With an `Inbox` in
                 SQLite, use the receiver in the thread that created the Inbox.
-            prefetch: How many unacked messages the receiver may hold. With few, competing receivers
-                share a queue more evenly.
+            prefetch: How many unacked messages the receiver may hold. With a low value, competing
+                receivers share a queue more evenly.
             limit: How many messages to deliver in all, or None for no limit.
             timeout: How long to wait for a message before `WaitTimeout` is raised, or None to wait
                 forever.
@@ -155,19 +156,22 @@ class Client(BlockingAdministration):
             directory: The directory for the files of larger payloads, which are not encrypted. The
                 default is `payloads` in the identity's directory.
             senders: The senders to accept: client ids, groups (for all their members), and patterns
-                of client ids such as `"web-*"`. None accepts every client of the CA.
+                of client ids such as `"web-*"`. None accepts every client that the CA has
+                certified.
             routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
                 `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
                 route.
             max_size: The largest payload to accept, in bytes. None accepts any size.
-            whole_stream: Whether all of the queue's messages come to this receiver, or to those
-                that share its Inbox, so that a missing number is a gap. True reports every gap, and
-                False reports none. None reports a gap unless the broker says that other receivers
-                took messages, or that the queue lets messages expire.
+            whole_stream: Senders can number their messages, and a missing number is called a gap.
+                This argument says whether all of the queue's messages come to this receiver, or to
+                receivers that share its Inbox. True reports every gap, and False reports none. None
+                reports a gap unless the broker says that other receivers took messages, or that the
+                queue lets messages expire.
             on_gap: A function that is called with each `MessageGap`, which is also logged. It runs
                 inside a call that asks the receiver for a message or closes it, and that call
                 raises the function's exceptions.
-            gap_timeout: How long to wait for a missing message while the queue is never empty.
+            gap_timeout: How long to wait for a missing message before its gap is reported, if the
+                queue never becomes empty.
 
         Returns:
             A `Receiver`, which starts to consume at its first use.
@@ -230,7 +234,8 @@ class Client(BlockingAdministration):
             queue: The queue. The default is this client's inbox queue.
             messages: How many messages to ask for. Batches come whole, so there may be more.
             senders: The senders to accept: client ids, groups (for all their members), and patterns
-                of client ids such as `"web-*"`. None accepts every client of the CA.
+                of client ids such as `"web-*"`. None accepts every client that the CA has
+                certified.
             routes: The routes to accept, as the sender has signed them: `"QUEUE"`,
                 `"exchange:NAME"`, or `"exchange:NAME:KEY"` with a topic pattern. None accepts every
                 route.
@@ -273,9 +278,10 @@ class Client(BlockingAdministration):
 
         Args:
             outbox: An `Outbox` or a `PostgresOutbox`.
-            patient: Whether to log and retry forever a message that can't be sent now, such as one
-                for an unknown receiver. Otherwise the error ends the relay, and `Relay.drained`
-                raises it. Either way the message stays in the Outbox.
+            patient: What to do with a message that can't be sent now, such as one for an unknown
+                receiver. If True, the relay logs the error and retries forever. If False, the error
+                ends the relay, and `Relay.drained` raises it. Either way the message stays in the
+                Outbox.
             standby: Whether to wait while another relay of an Outbox in SQLite is active, instead
                 of raising `StoreError`. In PostgreSQL, a relay always waits.
             progress: Called with the number of messages confirmed so far.
@@ -311,7 +317,7 @@ class Client(BlockingAdministration):
             Refused: The broker refuses a message.
             WaitTimeout: `limit` has passed.
             StoreError: The Outbox can't be used, or is in SQLite and has a relay already.
-            NoReceipt: A message has used up its attempts.
+            NoReceipt: A message has got no receipt, and has used up its attempts.
             RowForged: A row of an encrypted Outbox doesn't verify.
             IdentityError: Another identity has added messages. They stay in the Outbox.
 
@@ -348,9 +354,9 @@ class Client(BlockingAdministration):
             timeout: How long to wait for the reply.
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
-            durable: With False, the broker passes request and reply on without storing them. That
-                is faster, but `to` must be receiving, and the request is delivered once at most. A
-                cluster and an older broker store them all the same.
+            durable: With False, the broker forwards the request and the reply without storing them.
+                That is faster, but `to` must be receiving, and the request is delivered at most
+                once. A cluster and an older broker store them anyway.
 
         Returns:
             The reply. It needs no ack.
@@ -360,9 +366,10 @@ class Client(BlockingAdministration):
                 later.
             KeyRecordError: The key of `to` can't be trusted; `UnknownReceiver` if it has registered
                 none.
-            Refused: The broker refused the request. Without `durable`, `NoConsumer` says that
-                nobody receives for `to`, and `MessageDropped` that its receiver didn't ack it.
-            ConnectionLost: The client was closed; or, without `durable`, its connection or the
+            Refused: The broker refused the request. With `durable=False`, `NoConsumer` means that
+                `to` has no running receiver, and `MessageDropped` means that its receiver didn't
+                ack the request.
+            ConnectionLost: The client was closed; or, with `durable=False`, its connection or the
                 receiver's was lost. The request may have been carried out.
             BatchTooLarge: The headers are too large, or the reply has more than 64 MiB.
             UsageError: An argument is invalid.
@@ -409,10 +416,10 @@ class Client(BlockingAdministration):
         return self._loop.run(self._client.register_key())
 
     def rotate_key(self) -> bytes:
-        """Make a new sealing key and register it.
+        """Make a new sealing key (the key that others encrypt to), and register it.
 
-        The former key still opens what was sealed to it. If the registration fails, the new key is
-        kept: call `register_key`.
+        The former key still decrypts the messages that were sealed to it. If the registration
+        fails, the new key is kept, and you can register it by calling `register_key`.
 
         Returns:
             The signed key record of the new key.
@@ -455,10 +462,11 @@ class Client(BlockingAdministration):
         """Bind this client's inbox queue to an exchange, and make a receiver of that queue.
 
         The binding outlasts the receiver and the client: messages wait in the queue until
-        `unsubscribe`. The inbox queue also gets messages that are sent to this client directly,
-        which `Message.exchange` tells apart. While this client reads several subscriptions of one
-        queue, each gets the messages of its own binding, and all other messages go to any of them.
-        Until the receiver is closed, the client restores the binding if anybody else removes it.
+        `unsubscribe`. The inbox queue also gets messages that are sent to this client directly, and
+        `Message.exchange` tells the two kinds apart. If this client has several subscriptions on
+        one queue, each receiver gets the messages that match its own binding, and all other
+        messages go to any of those receivers. Until the receiver is closed, the client restores the
+        binding if anybody else removes it.
 
         Args:
             exchange: The exchange.
@@ -519,8 +527,9 @@ class Client(BlockingAdministration):
         A call in a forked child does nothing either, because the connection belongs to the parent.
 
         Args:
-            error: The exception that ends the client's use, if any. It decides how receivers settle
-                the current message. After a cancellation or an interrupt, senders don't wait.
+            error: The exception that ends the client's use, if any. It decides whether a receiver's
+                current message is acked, nacked or released. After a cancellation or an interrupt,
+                senders don't wait.
         """
         if self._closed or self._loop.over or not self._loop.closing():
             return

@@ -1,4 +1,4 @@
-"""Groups without ``async``."""
+"""The blocking version of `Groups`."""
 
 from __future__ import annotations
 
@@ -72,9 +72,10 @@ class Groups:
         Args:
             name: The group's name, which begins with this client's id and a slash.
             members: The other members. This client is always one.
-            days: How long each record is valid, 1 to 365 whole days. For that long, others can send
-                while this client is offline, but a hostile broker can also hide a member's removal
-                from a sender. With a rotation schedule, it is `offline_days` + 1 at most.
+            days: How long each record is valid, 1 to 365 whole days. A longer time lets others keep
+                sending while this client is offline, but it also lets a hostile broker hide a
+                member's removal from a sender for longer. If the identity has a key rotation
+                schedule, the time is at most that schedule's `offline_days` + 1.
 
         Returns:
             The group's first record.
@@ -117,8 +118,8 @@ class Groups:
     def remove(self, name: str, *members: str) -> VerifiedGroup:
         """Remove members, and give the group a new key.
 
-        The broker ends the removed members' receivers. Removed members can't open what is sealed
-        with the new record, but they keep the keys for everything before.
+        The broker cancels the removed members' consumers. Removed members can't decrypt messages
+        that are sealed with the new key, but they keep the group's earlier keys.
 
         Args:
             name: The group.

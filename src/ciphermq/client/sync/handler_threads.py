@@ -1,4 +1,4 @@
-"""Calls the handlers of a blocking `run`, in the caller's thread or in one thread for each slot."""
+"""Runs the handlers of a blocking `Receiver.run`, in the caller's thread or in worker threads."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ class HandlerThreads:
         self._scheduler = scheduler
         self._next_call = next_call
         self._calls: dict[int, HandlerCall] = {}
-        """The running call of each slot."""
+        """The handler call that each worker is running, by the worker's number."""
 
     def work(self, slot: int = 0) -> None:
-        """Make the scheduler's calls in this thread, until there are no more."""
+        """Run handler calls in this thread until there are no more. `slot` numbers the worker."""
         while (call := self._next_call()) is not None:
             self._calls[slot] = call
             try:

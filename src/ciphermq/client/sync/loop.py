@@ -1,4 +1,4 @@
-"""An event loop in its own thread, and how other threads run work there."""
+"""Runs an event loop in its own thread, and lets other threads run coroutines in it."""
 
 from __future__ import annotations
 
@@ -112,9 +112,7 @@ class Loop:
 
     @property
     def inside(self) -> bool:
-        """Whether the caller is in the loop's own thread, where waiting for the loop would
-        deadlock.
-        """
+        """Whether the caller is in the loop's own thread, where waiting for it would deadlock."""
         return threading.get_ident() == self._running.thread.ident
 
     def check(self) -> None:
@@ -180,8 +178,9 @@ class Loop:
             self._running.thread.join()
 
     def stop_after(self, work: Coroutine[Any, Any, object]) -> None:
-        """Start `work`, and `stop` when it ends. This is for callers in the loop's own thread,
-        which can't wait for the loop.
+        """Start `work`, and call `stop` when it ends.
+
+        This is for callers in the loop's own thread, which can't wait for the loop.
         """
         self.loop.create_task(work).add_done_callback(lambda _: self.stop())
 
@@ -193,7 +192,10 @@ class Loop:
         self._finaliser = Finaliser(self, partial(_close_dropped, Loop(self._running), close))
 
     def closing(self) -> bool:
-        """Cancel `when_dropped` for an explicit close. Return False if it has already fired."""
+        """Cancel the clean-up that `when_dropped` has set, because the client is being closed.
+
+        Returns False if that clean-up has already begun or been cancelled.
+        """
         return self._finaliser is None or self._finaliser.cancel()
 
 
@@ -217,7 +219,7 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 
 
 def running_loop() -> Loop:
-    """Return a loop for one client."""
+    """Start an event loop in a new thread, for one client."""
     return Loop(_LoopThread(_new_loop()))
 
 
@@ -243,7 +245,7 @@ async def called(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) ->
 
 
 async def _cancel_others() -> None:
-    # Yield once, so that all work that was handed over has become a task.
+    # Yield once, so that all coroutines that other threads have submitted become tasks.
     await asyncio.sleep(0)
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:

@@ -1,4 +1,4 @@
-"""Receiving without ``async``."""
+"""The blocking version of `Receiver`."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from ciphermq.protocol.bitmap import Bitmap
 T = TypeVar("T")
 
 _COMMITTED_LINGER = 0.02
-"""For how many seconds to collect the acks of committed calls, so that they share one frame and one
-wake-up of the event loop.
+"""For how many seconds to collect the acks of messages whose Inbox transactions have committed, so
+that those acks share one frame and one wake-up of the event loop.
 """
 
 
@@ -42,10 +42,12 @@ class Receiver:
     over it with `for`. Threads may share it, unless it has an `Inbox` in SQLite. Each thread has
     its own current message, which is nacked if the thread ends inside its loop.
 
-    Asking a loop for the next message acks the current one. Nothing else does, since an iterator
-    can't see how the loop's body ended. When the block is left with the current message unsettled:
+    When a `for` loop asks for the next message, the current one is acked. There is no other
+    automatic ack, since an iterator can't see how the loop's body ended. If the `with` block is
+    left while the current message is neither acked nor nacked:
 
-    - by a cancellation, an interrupt or a `ReceiverFault`, the message is released;
+    - by a cancellation, an interrupt or a `ReceiverFault`, the message is released: it returns to
+      the queue, and the delivery doesn't count as an attempt;
     - by another exception, `break` or `return`, it is nacked.
 
     To leave early with a finished message, call its `ack` first, or set a `limit`. A batch that
@@ -83,8 +85,8 @@ class Receiver:
         self._timeout = to_seconds(timeout)
         self._flushed_at = clock.source.monotonic()
         self._ack_interval = source.ack_interval
-        """A copy of the source's ack interval. It is refreshed after each step, which is cheaper
-        than reading it for each message.
+        """A copy of `source.ack_interval`, the longest time for which acks are collected. It is
+        refreshed after each wait for deliveries, which is cheaper than reading it for each message.
         """
         self._is_flush_scheduled = False
         """Whether a call of `_flush_committed` is scheduled."""
@@ -99,7 +101,9 @@ class Receiver:
         )
         source.call_on_ending(self._flush_committed)
         self._stopped = False
-        """Whether `stop` was called. This is set before the client's thread stops the source."""
+        """Whether `stop` was called. This is set at once, while the subscription stops later, in
+        the client's thread.
+        """
         self._closed = False
         self._asking = threading.Lock()
         """The lock that a thread holds while it waits for messages. Only one thread waits at a
@@ -167,7 +171,7 @@ class Receiver:
     # --- one by one -----------------------------------------------------------------------------
 
     def next(self) -> Message | None:
-        """Wait for the next message, which the caller has to settle.
+        """Wait for the next message, which the caller must ack, nack, release or reject.
 
         Returns:
             The message, or None after `stop` or once `limit` is reached.
@@ -186,7 +190,7 @@ class Receiver:
         return self._next(self._buffer.next_message)
 
     def next_batch(self) -> Batch | None:
-        """Wait for the next batch, which the caller has to settle.
+        """Wait for the next batch, which the caller must ack, nack, release or reject.
 
         Returns:
             The batch, or None after `stop` or once `limit` is reached.
@@ -212,7 +216,8 @@ class Receiver:
         with self._asking:
             if clock.source.monotonic() - self._flushed_at > self._ack_interval:
                 self._flush_acks()
-                # Renew the unacked messages if that is due, because the caller may ack much later.
+                # If it is time, tell the broker that we are still working on the unacked messages,
+                # so that it doesn't redeliver them. The caller may ack much later.
                 self._loop.call(self._source.renew_in_time)
             while not self._is_over():
                 with self._buffer.lock:
@@ -224,7 +229,7 @@ class Receiver:
         return None
 
     def _look_at_once(self, look: Callable[[], T | None]) -> T | None:
-        """Call `look` once, without waiting behind another thread that waits for deliveries."""
+        """Call `look` once and return its result, even while another thread awaits deliveries."""
         with self._buffer.lock:
             if self._closed or self._is_over():
                 return None
@@ -242,9 +247,10 @@ class Receiver:
         self._buffer.flush_acks()
 
     def _on_unflushed(self) -> None:
-        """Flush a new ack now, or schedule its flush. The caller holds the buffer's lock."""
+        """Send a new ack now, or schedule it to be sent. The caller holds the buffer's lock."""
         if self._steps.idle:
-            # The broker may need this ack before it gives the credit for the next message.
+            # Nothing is left to deliver, and the broker may send no further message until it has
+            # this ack.
             self._flush_acks()
         elif not self._is_flush_scheduled:
             self._is_flush_scheduled = True
@@ -254,7 +260,7 @@ class Receiver:
         self._loop.loop.call_later(self._source.ack_interval, self._flush_committed)
 
     def _flush_committed(self) -> None:
-        """Flush the acks while the application's threads are at work.
+        """Send the acks that need no commit of the Inbox, while the application's threads are busy.
 
         This runs in the client's thread, which must not wait for the buffer's lock. The lock's
         holder may itself be waiting for the client's thread, or for another process that uses the
@@ -284,11 +290,11 @@ class Receiver:
         """Call a handler with each message until `stop` or `limit`, then close the receiver.
 
         A message is acked when the handler returns. If the handler raises, the error is logged and
-        the message is nacked. A handler that can't work now, whatever the message, raises
-        `Requeue`: the message and all unstarted ones return to their places in the queue, and the
-        handlers pause for about a second, and longer each time up to 30 s, until one succeeds.
-        SQLite's errors for a full disk or a locked file count as `Requeue`, and with a
-        `PostgresInbox` so do PostgreSQL's errors for an outage.
+        the message is nacked. A handler should raise `Requeue` if it can't handle any message at
+        the moment. That message and all unstarted ones then return to their places in the queue,
+        and the handlers pause. The pause begins at about a second, and grows up to 30 s until a
+        handler succeeds. SQLite's errors for a full disk or a locked file count as `Requeue`, and
+        with a `PostgresInbox` so do PostgreSQL's errors for an outage.
 
         Each call gets a fresh copy of the caller's context variables.
 
@@ -300,10 +306,11 @@ class Receiver:
                 key are handled one after another, in the queue's order. A failing message is
                 retried in place, and holds up only its key. If this function raises, the message
                 becomes a dead letter. The receiver must be `exclusive`.
-            handler_timeout: How long a call may take. Its message is renewed until then. After
-                that the message is nacked, and its Inbox transaction doesn't commit. A thread can't
-                be cancelled, so the handler keeps its slot until it returns. None: the queue's ack
-                timeout applies, and a handler that outlasts it is logged.
+            handler_timeout: How long a call may take. Until then, the receiver keeps the broker
+                from redelivering the message. After that the message is nacked, and its Inbox
+                transaction doesn't commit. A thread can't be cancelled, so the handler still counts
+                towards `concurrency` until it returns. With None, the queue's ack timeout applies,
+                and a handler that outlasts it is logged.
 
         Raises:
             WaitTimeout: Nothing arrived within the receiver's `timeout`.
@@ -323,7 +330,7 @@ class Receiver:
         self.run_calls(scheduler, handler, passes_call=False)
 
     def new_scheduler(self, settler: Settler, options: CallOptions) -> HandlerScheduler:
-        """Internal: create the scheduler for `run_calls`.
+        """Internal: create the object that decides which handler call runs next, for `run_calls`.
 
         Returns a scheduler whose calls get copies of the present context. Raises `UsageError` if
         the options don't suit this receiver.
@@ -349,11 +356,12 @@ class Receiver:
             if scheduler.timeout is not None and self._buffer.inbox is not None:
                 is_due = clock.source.monotonic() - self._flushed_at > _COMMITTED_LINGER
                 if is_due or self._buffer.has_uncommitted():
-                    # Commit the acks before the next call. If all handlers hang, no thread would do
-                    # it.
+                    # Commit the pending acks to the Inbox before the next call. If all handlers
+                    # then hang, no thread would be left to do it.
                     self._flush_acks()
             if scheduler.is_keyed and (call := self._look_at_once(scheduler.next_call)) is not None:
-                # This worker's last call has freed a key, whose next message can start at once.
+                # This worker's last call may have unblocked an ordering key, whose next message can
+                # start at once.
                 return call
             return self._next(scheduler.next_call)
 
@@ -397,12 +405,12 @@ class Receiver:
 
     @property
     def has_checked_for_gaps(self) -> bool:
-        """Internal: whether the receiver has read its streams from the Inbox at least once."""
+        """Internal: whether the receiver has read the Inbox's record of sequence numbers yet."""
         return self._gaps.reviewed
 
     @property
     def missing(self) -> int:
-        """The number of messages that this receiver has reported in gaps."""
+        """The number of messages that this receiver has reported as missing (see `MessageGap`)."""
         return self._gaps.missing
 
     @property
@@ -422,7 +430,7 @@ class Receiver:
         self._loop.call(self._steps.stop)
 
     def close(self, error: BaseException | None = None) -> None:
-        """Settle the current message, requeue all unsettled ones, and end the consumer.
+        """Ack or nack the current message, requeue all unacked ones, and end the consumer.
 
         This waits up to the client's `close_timeout` for the broker to confirm the acks. A second
         call does nothing.
@@ -450,8 +458,8 @@ class Receiver:
                 self._buffer.close(error)
         finally:
             self._loop.run(self._steps.close())
-        # Skip the last check for gaps if another thread is asking for a message, because that
-        # thread may be checking already.
+        # Skip the last check for missing messages if another thread is asking for a message,
+        # because that thread may be checking already.
         if isinstance(error, Exception | None) and self._asking.acquire(blocking=False):
             try:
                 if self._gaps.needs_last_check:
@@ -471,7 +479,8 @@ class _ThreadMessages:
     """Holds the message that one thread's loop is working on.
 
     If the thread ends first, for example by an exception, the message is nacked. Nothing else would
-    settle it, and it would never time out while other threads keep making progress.
+    ack or nack it, and the broker would never redeliver it while the receiver's other threads keep
+    making progress.
     """
 
     __slots__ = ("_loop", "work")
@@ -536,5 +545,5 @@ def _call_in_loop(loop: Loop, function: Callable[..., object], *args: object) ->
 
 
 def elsewhere(arrival: UnsealedBatch, call: Callable[..., None]) -> UnsealedBatch:
-    """Return a copy of `arrival` whose acks and nacks `call` passes to the connection's thread."""
+    """Return a copy of `arrival` that uses `call` to ack and nack in the connection's thread."""
     return arrival._replace(delivery=ThreadDelivery(arrival.delivery, call))

@@ -1,4 +1,4 @@
-"""Sending without ``async``."""
+"""The blocking versions of `Sender` and `Relay`."""
 
 from __future__ import annotations
 
@@ -161,8 +161,8 @@ class Sender:
         `progress` is called in the client's own thread.
 
         Args:
-            file: A path, or a binary file object such as a pipe. It is read to its end, whatever
-                size it states, and a non-blocking one is waited for.
+            file: A path, or a binary file object such as a pipe. The file is read to its end,
+                whatever size it reports. If it is non-blocking, the sender waits for its data.
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
             ttl: The time to live, counted from the end of the upload. The default is the sender's.
@@ -218,9 +218,9 @@ class Sender:
     ) -> int:
         """Send many messages in order, and wait until the broker has them all on disk.
 
-        This gives the most throughput, because single messages are not tracked. When a batch fails,
-        the sender takes no more messages, waits for the batches in flight, and raises the first
-        error. Earlier batches stay stored.
+        This gives the most throughput, because the sender tracks only batches, not individual
+        messages. When a batch fails, the sender takes no more messages, waits for the batches in
+        flight, and raises the first error. Earlier batches stay stored.
 
         `messages` is read in the caller's thread, and `progress` is called in the client's own.
 
@@ -278,7 +278,7 @@ class Sender:
         chunk: Chunk | None,
         outcome: concurrent.futures.Future[int],
     ) -> bool:
-        """Hand over a chunk. Returns False when the send has ended."""
+        """Pass a list of messages to the sending task. Return False if that task has ended."""
         put = self._loop.start(queue.put(chunk))
         waiting: list[concurrent.futures.Future[Any]] = [put, outcome]
         concurrent.futures.wait(waiting, return_when=concurrent.futures.FIRST_COMPLETED)
@@ -320,11 +320,12 @@ class Sender:
 
 
 class Relay:
-    """Seals the messages of an Outbox, and sends them in order until they are confirmed.
+    """Encrypts the messages of an Outbox, and sends them in order until they are confirmed.
 
     `Client.relay` makes a relay, which works in the background while its block runs. At the end of
-    the block it waits up to the client's `close_timeout` for the batches in flight, and the rest
-    stays in the Outbox. An error that has ended the relay is raised there.
+    the block it waits up to the client's `close_timeout` for the batches in flight, and the
+    remaining messages stay in the Outbox. If an error has ended the relay, it is raised at the end
+    of the block.
 
     Raises:
         StoreError: On entering the block, if the Outbox can't be used, or is in SQLite and has a
@@ -344,7 +345,7 @@ class Relay:
 
     @property
     def active(self) -> bool:
-        """Whether this is the relay that sends. Otherwise it waits for the active one to end."""
+        """Whether this relay is sending. If not, it waits until the Outbox's active relay ends."""
         return self._relay.active
 
     @property
@@ -361,10 +362,11 @@ class Relay:
         return self._relay.refusal
 
     def run(self, *, http: str | None = None) -> None:
-        """Relay until SIGTERM, Ctrl-C or `stop`, and then hand over to another relay.
+        """Send messages until SIGTERM, Ctrl-C or `stop`, and then let another relay take over.
 
-        Call it instead of entering the relay's block. It waits while the database or the broker is
-        unavailable. It handles the signals only in the main thread.
+        Call this method instead of using the relay in a `with` block. It waits while the database
+        or the broker is unavailable. The signals are handled only if it is called in the main
+        thread.
 
         Args:
             http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
@@ -390,7 +392,8 @@ class Relay:
     def drained(self, limit: Seconds | None = None) -> None:
         """Wait until every stored message is confirmed, or is in `Outbox.failed`.
 
-        With receipts, it waits for these instead of confirmations.
+        If the Outbox asks for receipts, this waits for the receipts instead of the broker's
+        confirmations.
 
         Args:
             limit: How long to wait, or None to wait forever.
@@ -399,7 +402,7 @@ class Relay:
             WaitTimeout: `limit` has passed.
             Refused: `limit` has passed because of this refusal, or a relay that is not `patient`
                 was refused.
-            IdentityError: Only messages are left that another identity has added.
+            IdentityError: The only remaining messages were added by another identity.
             CipherMQError: Another error stopped a message of a relay that is not `patient`.
             UsageError: The relay's block has not been entered.
 

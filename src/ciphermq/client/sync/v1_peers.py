@@ -1,4 +1,4 @@
-"""`V1Peers` without ``async``."""
+"""The blocking version of `V1Peers`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from ciphermq.protocol.message import Payload
 class V1Peers:
     """Exchanges keys and messages with clients of CipherMQ 1.x.
 
-    `Client.v1` is this object. The broker must have `[one_x]` enabled, and keys need its `cmq://`
-    URL. A 1.x key is not signed, so it is used only after a person has pinned its fingerprint.
+    `Client.v1` is this object. The broker must have `[one_x]` enabled in its configuration.
+    Registering and fetching keys work only with the broker's `cmq://` URL. A 1.x key is not signed,
+    so it is used only after a person has confirmed (pinned) its fingerprint.
     """
 
     def __init__(self, loop: Loop, peers: v1_peers.V1Peers) -> None:
@@ -34,7 +35,7 @@ class V1Peers:
         self._loop.run(self._peers.register_key())
 
     def public_key(self, client: str) -> bytes:
-        """Fetch a client's 1.x key, bypassing the cache, and check it against its pin.
+        """Fetch a client's 1.x key, bypassing the cache, and check its pinned fingerprint.
 
         Args:
             client: The client id.
