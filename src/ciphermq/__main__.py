@@ -1,5 +1,7 @@
-"""The command ``ciphermq``, also as ``python -m ciphermq`` where it is not on the path, and the
-entry points of the extensions' programs."""
+"""Entry points of the ``ciphermq`` command and of the extensions' programs, such as the proxy.
+
+``python -m ciphermq`` runs the same command, for installations whose scripts are not on the path.
+"""
 
 import gc
 import os
@@ -13,13 +15,16 @@ from ciphermq._common.terminal import has_terminal
 from ciphermq.errors import NotInstalled
 
 PROGRAMS: Final = Seam[Callable[[], None]]("programs")
-"""The main functions of the extensions' programs. A program's script stays installed when its
-extension is deleted, and must then report that the extension is missing.
+"""The main functions of the programs that extensions provide, such as ``ciphermq-proxy``.
+
+They are looked up by name, because a program's script stays installed when its extension is
+deleted. The script must then report that the extension is missing.
 """
 
 _FIRST_COLLECTION: Final = 150_000
-"""The threshold for the first garbage collection, in net allocations. A short command never reaches
-it.
+"""How many more objects must be allocated than freed before the garbage collector first runs.
+
+A short command never reaches this number.
 """
 
 
@@ -44,8 +49,9 @@ def main() -> None:
 
 
 def _end_on_sigterm() -> None:
-    """Handle SIGTERM if this is a container's first process. The kernel drops signals for that
-    process unless it has a handler.
+    """Make SIGTERM end this process even if it is a container's first process (pid 1).
+
+    The kernel drops a signal for that process unless the process has a handler for it.
     """
     if os.getpid() == 1:
         import signal
@@ -54,10 +60,10 @@ def _end_on_sigterm() -> None:
 
 
 def _survive_reloads() -> None:
-    """Keep SIGHUP from ending a server that is still importing its modules, unless its terminal has
-    closed.
+    """Keep SIGHUP from ending a server that is still importing its modules.
 
-    SIGHUP asks for a reload. It can be ignored, because the server has not read its files yet.
+    SIGHUP asks a server to reload its files. This server has not read them yet, so the signal can
+    be ignored. But if the signal means that the server's terminal has closed, the process exits.
     """
     import signal
 
@@ -74,8 +80,10 @@ def _survive_reloads() -> None:
 
 
 def _postpone_collection() -> None:
-    """Postpone the first garbage collection. Later collections use the usual thresholds, or garbage
-    would pile up in a command that runs for days.
+    """Postpone the first garbage collection.
+
+    Later collections use the usual thresholds. Otherwise garbage would pile up in a command that
+    runs for days.
     """
     usual = gc.get_threshold()
 

@@ -1,4 +1,4 @@
-"""Makes a deployment, as ``ciphermq init`` does, and finds the parts of one.
+"""Creates a deployment (a CA, a broker and identities) as ``ciphermq init`` does, and finds it.
 
 ::
 
@@ -78,8 +78,9 @@ class Deployment:
         return found
 
     def broker(self) -> tuple[str, str]:
-        """Return the broker's URL and server name for new identities, from the administrator's
-        identity.
+        """Return the broker's URL and TLS server name, which new identities need.
+
+        Both values are read from the administrator's identity.
         """
         try:
             settings = IdentitySettings.read(self.admin)
@@ -115,7 +116,8 @@ def make(
     """Make a deployment in the new directory `home`, completely or not at all.
 
     Clients connect to the first of `hosts`. The broker listens on `port` at the address `listen`.
-    By default that is loopback if all hosts name this machine, and otherwise every interface.
+    By default, that address is loopback if all `hosts` are loopback names or addresses, and
+    otherwise it is every interface.
     Raises `FileExistsError` if `home` exists and is not empty.
     """
     # Imported here, because the server's settings are slow to import, and commands that only look
@@ -145,10 +147,11 @@ def make(
 
 
 def prepare_identity(authority: Authority, name: str) -> RotationSettings | None:
-    """In a production deployment, enrol the new identity `name` and return its key schedule.
+    """In a production deployment, let the new identity `name` renew its certificate automatically.
 
-    Return None in other deployments, and for the administrator. A person uses that identity, too
-    rarely to keep it renewed.
+    Return the identity's settings for key rotation. Return None and do nothing in other
+    deployments, and for the administrator: a person uses that identity too rarely to keep a
+    short-lived certificate renewed.
     """
     if name == ADMINISTRATOR or not production.is_on(authority):
         return None
@@ -159,8 +162,7 @@ def prepare_identity(authority: Authority, name: str) -> RotationSettings | None
 def renew_server(
     deployment: Deployment, authority: Authority, *, now_ms: int, hosts: Sequence[str] = ()
 ) -> x509.Certificate:
-    """Issue a new certificate for the broker's key, for the same host names unless others are
-    given.
+    """Issue a new certificate for the broker, for `hosts` or else for its current host names.
 
     A new key is made if the present one is revoked, or if its file is missing, for example because
     nobody can decrypt it any more."""

@@ -45,8 +45,8 @@ def encrypt(
         token: The token's label or serial number. The default is the only token there is.
         module: The path of the token's PKCS#11 module. The default is the installed module that
             finds the token.
-        pin: The token's PIN, which most tokens don't need for this. The default is `$CIPHERMQ_PIN`,
-            which is sent only to a token that may be hiding the public key.
+        pin: The token's PIN, which most tokens don't need for encrypting. The default is
+            `$CIPHERMQ_PIN`, which is sent only to a token that may be hiding the public key.
         pkcs1: Use PKCS#1 v1.5, for an RSA key whose token lacks OAEP.
 
     Returns:
@@ -63,10 +63,11 @@ def encrypt(
     address = lookup.find_address(module, token)
     found = Token(address, Pin(pin) if pin is not None else None)
     if pin is None and chosen not in (shown := found.public_ids()):
-        # The token may be hiding the public key until it gets its PIN. But the PIN in the
-        # environment may belong to another token, so send it only if this token is likely to be the
-        # right one. A certificate's key is the last resort, because the certificate may belong to
-        # another key.
+        # The token doesn't list the public key, but may be hiding it until it gets its PIN. The PIN
+        # in the environment may belong to another token. So send that PIN only if the caller has
+        # named this token, or if the token has a certificate with this id or lists no keys at all.
+        # Without a PIN, the last resort is the key in that certificate, although the token may hold
+        # a different private key.
         certified = found.has_certificate(chosen)
         known = _pin(None) if token is not None or certified or not shown else None
         if known is not None:
@@ -99,7 +100,8 @@ def decrypt(
 ) -> bytes:
     """Decrypt a secret with the private key on a hardware token.
 
-    The token checks the PIN at each call. Another token with the same label or key id gets no PIN.
+    The token checks the PIN at each call. The PIN is not sent to a different token that merely has
+    the same label or key id.
 
     Args:
         encrypted: What `encrypt` returned, or a file that `ciphermq hsm wrap` wrote.

@@ -11,8 +11,8 @@
 
 The asynchronous client runs in an event loop in its own thread. The application's code stays in the
 application's thread: its iterables, its handlers, its Inbox. Threads may share a client and
-everything that it makes, except an Inbox and a receiver that uses an Inbox. Those belong to the
-thread that made them.
+everything that it makes, except an Inbox and a receiver that uses an Inbox. These two may be used
+only in the thread that made them.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ def text(argument: str, value: object) -> str:
         value = value.value if isinstance(value, Enum) else value
         if not isinstance(value, str | UUID):
             raise wrong(argument, "text", value)
-        value = "".join(str(value))  # msgspec encodes no subclass of str
+        value = "".join(str(value))  # msgspec can't encode a subclass of str
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -72,7 +72,8 @@ def names(argument: str, value: Any) -> list[str]:
 def count(argument: str, value: object, least: int = 0) -> int:
     """Return `value` as a whole number of at least `least`.
 
-    A float such as ``1e6`` is accepted. Infinity and larger numbers are capped at `_LARGEST`.
+    A float such as ``1e6`` is accepted. A value above `_LARGEST`, including infinity, is reduced to
+    `_LARGEST`.
     """
     if isinstance(value, float) and (value.is_integer() or value == math.inf):
         value = int(min(value, _LARGEST))
@@ -89,7 +90,7 @@ def size(argument: str, value: object, least: int = 0) -> int:
 
 
 def seconds(argument: str, value: object) -> float:
-    """Return `value` as seconds. The caller checks the range, because some timeouts allow any."""
+    """Return `value` as seconds. The range is not checked, because it differs between callers."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     try:

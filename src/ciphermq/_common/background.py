@@ -42,7 +42,10 @@ async def restarting(work: Callable[[*Arguments], Awaitable[object]], *args: *Ar
 
 @contextmanager
 def surviving(work: object) -> Iterator[None]:
-    """Log and suppress an error of `work`, which the caller's thread or timer will call again."""
+    """Log and suppress an exception in the block, so that a periodic job can run again later.
+
+    `work` is the job's function, whose name goes into the log.
+    """
     try:
         yield
     except Exception as error:  # noqa: BLE001 - see above

@@ -10,8 +10,9 @@ from __future__ import annotations
 import random
 
 jitter: random.Random = random.SystemRandom()
-"""Randomness that spreads clients over time and over servers. `SystemRandom` has no state, so
-forked children don't repeat each other's choices."""
+"""Randomness for retry delays and for choosing a server, so that clients don't all act alike.
+`SystemRandom` has no state, so forked children don't repeat each other's choices.
+"""
 
 ids: random.Random = random.SystemRandom()
 """Randomness for the ids of batches, large payloads and receivers. These ids need only be unique:

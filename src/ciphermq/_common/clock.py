@@ -14,8 +14,9 @@ from ciphermq._common import limits
 from ciphermq.errors import ClockWrong
 
 source = time
-"""The system's clocks and `sleep`. Write ``clock.source.monotonic()``, so that the name is looked
-up at each call."""
+"""The system's clocks and `sleep`. A simulation replaces this object. So write
+``clock.source.monotonic()`` at each call, and don't import `source` itself.
+"""
 
 _STEADY: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """The clock that also counts while the machine sleeps, where the system has one."""
@@ -27,9 +28,10 @@ def now_ms() -> int:
 
 
 def from_source(given: Callable[[], float]) -> Callable[[], float]:
-    """Return the clock `given`, mapping `time.time` and `time.monotonic` to those in `source`.
+    """Return the clock function `given`, or its counterpart in `source` if it is a system clock.
 
-    A default argument is bound at import, so it would otherwise bypass a simulation's clock.
+    Some functions have `time.time` or `time.monotonic` as a default argument. A default is bound at
+    import, so without this mapping it would bypass a simulation's clock.
     """
     if given is time.time:
         return source.time
@@ -69,7 +71,8 @@ class RetentionClock:
 class RemoteClock:
     """Another machine's clock, estimated from one reading and the time that has passed since.
 
-    A later change of this machine's clock is therefore noticed at once, without another reading.
+    The elapsed time comes from a clock that never jumps. So if this machine's time of day is
+    changed later, `check` notices that without asking the other machine again.
     """
 
     def __init__(self, said_ms: int, machine: str) -> None:
@@ -78,8 +81,7 @@ class RemoteClock:
         self._machine = machine
 
     def check(self, now_ms: int) -> None:
-        """Raise `ClockWrong` if the other machine's clock is too far from ours, which says
-        `now_ms`."""
+        """Raise `ClockWrong` if our time, `now_ms`, is too far from the other machine's time."""
         skew_ms = self._offset_ms + source.clock_gettime_ns(_STEADY) // 1_000_000 - now_ms
         if abs(skew_ms) > limits.CLOCK_SKEW * 1000:
             ahead = "behind" if skew_ms > 0 else "ahead of"

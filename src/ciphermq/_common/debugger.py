@@ -1,10 +1,12 @@
 """Notices when a debugger has stopped one of the process's threads.
 
-The time that a developer spends at a breakpoint must not count towards a handler's timeout. A
-debugger announces its stops to nobody, so a thread looks for the debugger's function in the stacks
-of the other threads. The event loop can't do that, because the breakpoint may be in the loop.
+The time that a developer spends at a breakpoint must not count towards a handler's timeout.
+Debuggers don't announce that they have stopped a thread. So a watching thread searches the other
+threads' stacks for the functions in which debuggers wait. The event loop can't do that, because the
+breakpoint may be in the loop.
 
-With pdb and its relatives, a stop lasts until `continue`: stepping over a slow line is part of it.
+With pdb and its relatives, a thread counts as stopped until the developer types `continue`, and so
+also while it steps over a slow line.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ class UnstoppedThread(threading.Thread):
 
 
 class _Watch(UnstoppedThread):
-    """The thread that looks for a debugger's stops."""
+    """The thread that checks periodically whether a debugger has stopped another thread."""
 
     def __init__(self) -> None:
         super().__init__(name="ciphermq debugger watch", daemon=True)
@@ -65,7 +67,7 @@ _pausing = threading.Lock()
 
 @contextmanager
 def watching() -> Iterator[None]:
-    """Look for a debugger's stops during the block, so that `resumed_at` can report them."""
+    """Watch for threads that a debugger stops during the block, for `resumed_at` to report."""
     terminal = None
     with suppress(termios.error):  # standard input is no terminal
         terminal = termios.tcgetattr(0)
@@ -95,7 +97,7 @@ def resumed_at() -> float:
 
 
 def is_stopped() -> bool:
-    """Return whether a debugger has stopped a thread, if `watching` looks for its stops."""
+    """Return whether a debugger has stopped a thread. Always false outside a `watching` block."""
     return resumed_at() == math.inf
 
 
@@ -118,14 +120,14 @@ def _has_stopped_a_thread() -> bool:
 
 
 def _is_stepped(frame: FrameType) -> bool:
-    """Return whether pdb runs `frame` for a command such as `next`, after which it stops again."""
+    """Return whether a developer is stepping through `frame` in pdb, as with `next`."""
     tracer = getattr(frame.f_trace, "__self__", None)
-    # `continue` sets the line at which `bdb.Bdb` stops to -1. Other tracers lack that attribute.
+    # pdb's `stoplineno` is -1 after `continue`. Tracers that are not debuggers lack the attribute.
     return getattr(tracer, "stoplineno", -1) != -1 and not getattr(tracer, "quitting", False)
 
 
 def _is_in_debugger(frame: FrameType) -> bool:
-    """Return whether a debugger has called this function. An application may use the same name."""
+    """Return whether `frame` belongs to a debugger, and not to a function of the same name."""
     caller = frame.f_back
     module = "" if caller is None else str(caller.f_globals.get("__name__"))
     return module == "bdb" or "pydevd" in module or "pydevd" in frame.f_code.co_filename
@@ -135,10 +137,10 @@ def _is_in_debugger(frame: FrameType) -> bool:
 def _collector_paused() -> Iterator[None]:
     """Keep the garbage collector from starting in a block that reads other threads' frames.
 
-    Python 3.11 can collect while it makes the object for a frame. A finaliser may then let the
-    frame's thread return from that frame, and the interpreter crashes. Later versions never collect
-    at that point. Each service has its own watching thread, and the lock keeps one of them from
-    enabling the collector while another still needs it off.
+    Python 3.11 can start a collection while it creates the object for a frame. A finaliser may then
+    release the GIL, so that the frame's thread returns from that frame, and the interpreter
+    crashes. Later versions never collect at that point. Each service has its own watching thread,
+    and the lock keeps one of them from enabling the collector while another still needs it off.
     """
     with _pausing:
         pauses = sys.version_info < (3, 12) and gc.isenabled()

@@ -29,16 +29,18 @@ _INCOMPLETE: Final = ".ciphermq-incomplete"
 
 
 _incomplete: Final[set[Path]] = set()
-"""The directories that `new_directory` is still filling. A crash discards such a directory anyway,
-so its files are not synced one by one but together at the end, which takes less than half the time.
+"""The directories that `new_directory` is still filling.
+
+After a crash, such a directory is discarded anyway. So its files are synced together at the end,
+which takes less than half as long as syncing each file when it is written.
 """
 
 
 def make_private_directory(path: Path) -> None:
     """Create `path` and its missing parents, accessible only to their owner.
 
-    Existing directories are left as they are. The names of new directories are synced, because a
-    power cut could otherwise lose them together with the synced files inside.
+    Existing directories are left as they are. The parent of each new directory is synced. Otherwise
+    a power cut could lose the new directory, even though the files in it were synced.
     """
     for directory in _missing(path):
         ownership.make_directory(directory, _PRIVATE_DIRECTORY)
@@ -122,8 +124,8 @@ def writing(
 ) -> Iterator[None]:
     """Turn an `OSError` in the block, such as that of a full disk, into a `failure` about `path`.
 
-    The `failure` classes are both CipherMQ errors and `OSError`s. Retries and clean-ups catch the
-    former, and programs written for earlier releases catch the latter.
+    The `failure` classes are both CipherMQ errors and `OSError`s. Our own retries and clean-ups
+    catch `CipherMQError`, and programs written for earlier releases catch `OSError`.
     """
     try:
         yield
@@ -184,8 +186,9 @@ def is_incomplete(path: Path) -> bool:
 def remove_abandoned(parent: Path, target: str | None = None) -> None:
     """Delete the unfinished directories in `parent` that no process is filling any more.
 
-    They may hold private keys. Earlier releases did not put `_INCOMPLETE` in the names, so their
-    directories are recognised only if their final name was to be `target`.
+    A process that is killed in `new_directory` leaves such a directory, which may hold private
+    keys. The name normally contains `_INCOMPLETE`. Earlier releases left that out, so their
+    directories are deleted only if they were meant to be renamed to `target`.
     """
     with suppress(OSError):
         for each in filter(is_incomplete, list(parent.iterdir())):
@@ -273,7 +276,7 @@ def read_private(path: Path, *, limit: int) -> bytes:
 
 
 def claim(path: Path) -> int:
-    """Lock `path` (made when missing) against other processes, and return its descriptor.
+    """Open or create `path`, lock it against other processes, and return its descriptor.
 
     The lock ends when the descriptor is closed or this process ends. Raises `BlockingIOError` if
     another process holds it.
@@ -289,10 +292,11 @@ def claim(path: Path) -> int:
 
 @contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Hold the lock file `path` (made when missing) against other processes and threads.
+    """Lock the file `path` during the block, against other processes and threads.
 
-    This waits for the lock, because holders only read and write a few small files. Raises
-    `IdentityError` if the directory can't be written, as with a container's mounted secret.
+    The file is created if it is missing. This waits for the lock without a timeout, because holders
+    only read and write a few small files. Raises `IdentityError` if the directory can't be written,
+    as with a container's mounted secret.
     """
     try:
         with _no_fork:

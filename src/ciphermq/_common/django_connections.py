@@ -1,9 +1,9 @@
 """Cleans up Django's database connections around each handler call, as around a request.
 
 Django closes broken or old connections, and returns connections to the pool, only at the start and
-end of a request. A worker has no requests. So every message after a restart of the database would
-fail, and idle handler threads would hold the whole pool. This module never imports Django before
-the application has done so.
+end of a request. A worker has no requests. So without this module, every message after a restart of
+the database would fail, and idle handler threads would hold the whole pool. This module never
+imports Django before the application has done so.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ async def as_in_async_request(call: Awaitable[T]) -> T:
         try:
             return await call
         finally:
-            # asgiref starts the thread only if the call has used it. Otherwise there is nothing to
-            # close.
+            # asgiref starts the ORM's thread only when the call first needs it. Without that
+            # thread, there are no connections to close.
             if context in asgiref.SyncToAsync.context_to_thread_executor:
                 await asgiref.sync_to_async(close_all)()
 

@@ -11,8 +11,8 @@ The core defines each `Seam` beside the code that uses it, with the type that it
 is imported only when a setting, a command or a message first needs it, so an unused extension costs
 nothing. Deleting an extension's folder also removes its registrations.
 
-Only this package's own folders are read. Entry points would let any installed distribution put its
-code into a process that holds private keys.
+Only this package's own folders are read. Using Python's entry points instead would let any
+installed distribution put its code into a process that holds private keys.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ class Seam(Generic[T]):
         """Import and return the object under `key`.
 
         Raises `NotInstalled` if no object is registered, or if a package that it imports is
-        missing. The message names the setting or command `needed_by`, and the `extension` that
-        provides the key.
+        missing. For that error's message, `needed_by` is the setting or command that needs the
+        object, and `extension` is the extension that should provide it.
         """
         found = self.find(key, needed_by=needed_by)
         if found is None:

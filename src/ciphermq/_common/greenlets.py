@@ -39,7 +39,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 def new_poll() -> select.poll | _PollBySelect:
-    """Create a `select.poll` object, or a substitute where eventlet has removed that."""
+    """Create a `select.poll` object, or a substitute if eventlet has removed `select.poll`."""
     return select.poll() if hasattr(select, "poll") else _PollBySelect()
 
 
@@ -83,11 +83,10 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
 
 
 class _AsyncioState:
-    """Saves and restores asyncio's per-thread state: running loop, current task and generator
-    hooks.
+    """Swaps asyncio's per-thread state: the running loop, the current task and generator hooks.
 
-    It holds the loop's state while the loop is suspended, and the other greenlets' state while the
-    loop runs.
+    This object stores whichever state is not installed: the event loop's state while the loop's
+    greenlet is suspended, and the other greenlets' state while the loop runs.
     """
 
     def __init__(self) -> None:
@@ -128,10 +127,11 @@ class _AsyncioState:
 
 
 class _SwitchTracer:
-    """Swaps asyncio's state when a loop callback blocks, for example on a lock or a log handler.
+    """Swaps asyncio's per-thread state when an event loop's callback yields to another greenlet.
 
-    The tracer is installed only while callbacks run, so it doesn't slow down the application's own
-    switches between greenlets.
+    A callback yields when it blocks, for example on a lock or in a log handler. The tracer is
+    installed only while callbacks run, so it doesn't slow down the application's own switches
+    between greenlets.
     """
 
     def __init__(self, state: _AsyncioState) -> None:

@@ -1,7 +1,8 @@
 """Optional packages, and the error for one that is missing.
 
-`cryptography` and `msgspec` are enough to send and receive. Modules that need more import it late,
-within `needing`, so that the rest works without it and an error names the missing package.
+`cryptography` and `msgspec` are enough to send and receive. Other packages are imported only when a
+feature needs them, inside a `needing` block. So the other features work without those packages, and
+an error names the one that is missing.
 """
 
 from __future__ import annotations
@@ -27,8 +28,11 @@ _PACKAGES: Final = {
 
 @contextmanager
 def needing(purpose: str) -> Iterator[None]:
-    """Wrap the imports that `purpose` needs. Raises `NotInstalled` when a package or one of
-    CipherMQ's extensions is missing."""
+    """Turn a failed import in the block into `NotInstalled`, which says what to install.
+
+    This applies to CipherMQ's own dependencies and extensions. `purpose` names the feature that
+    needs the import.
+    """
     try:
         yield
     except ModuleNotFoundError as error:

@@ -1,7 +1,7 @@
 """Fetches a secret from a key service, by running a shell command that prints the secret.
 
-Commands come only from the environment and from a server's configuration, never from an identity,
-which may have been imported from anybody.
+Commands come only from the environment and from a server's configuration. An identity's settings
+can't name a command, because an identity may have been imported from an untrusted source.
 
 Neither a command nor its output ever appears in an error or a log. The command may contain a token,
 and a failing command may print the secret to either stream.
@@ -85,8 +85,8 @@ def fetch_secret(command: str, setting: str) -> str:
     if secret is None:
         raise _failure(setting, "printed something that is not UTF-8 text", None)
     if not secret:
-        # A pipeline has the exit status of its last command. So a failure earlier in the pipeline
-        # usually shows only as empty output.
+        # The command may be a pipeline, which has the exit status of its last program. So a failure
+        # earlier in the pipeline usually shows only as empty output.
         raise _failure(setting, "printed no secret", _cause(complaints))
     if len(textfile.decode(output).strip().split("\n")) > 1:
         from ciphermq._common.telemetry import get_logger
@@ -113,8 +113,10 @@ def from_environment(variable: str) -> str | None:
 
 
 def command_for(variable: str) -> dict[str, str]:
-    """Return ``{setting: command}`` for the command that `from_environment` would run,
-    or ``{}``."""
+    """Return the command that would fetch the secret `variable`, as ``{setting: command}``.
+
+    The result is empty if the environment has the secret itself, or has no such command.
+    """
     return {} if os.environ.get(variable) else command_in(f"{variable}_COMMAND")
 
 
@@ -147,8 +149,8 @@ def _killed_if_we_die(group: int, setting: str) -> Iterator[None]:
         try:
             yield
         finally:
-            # Kill the second shell before its pipe closes. Otherwise it would kill the process
-            # group, including any background agent that the command has started.
+            # Kill the guarding shell before its pipe closes. Otherwise that shell would kill the
+            # command's process group, including any background agent that the command has started.
             guard.kill()
 
 

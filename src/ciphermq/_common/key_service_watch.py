@@ -21,8 +21,9 @@ KEY_SERVICE_CHECK: Final = 3600.0  # limit
 """How often a process reruns the commands that fetch its secrets, to notice an outage."""
 
 KEY_SERVICE_RETRY: Final = 60.0  # limit
-"""Seconds before a failed check of the key service is repeated. Only the second failure raises an
-alert."""
+"""Seconds before a failed check of the key service is repeated. An error is logged only if the
+second check fails too.
+"""
 
 _log = get_logger("key_service")
 
@@ -53,7 +54,7 @@ class KeyServiceWatch:
         for setting, before in self.faults.items():
             fault = await self._fault(setting)
             if fault and not before:
-                # A key service that is only restarting should not raise an alert.
+                # The key service may only be restarting, so try once more before logging an error.
                 await asyncio.sleep(KEY_SERVICE_RETRY)
                 fault = await self._fault(setting)
             self.faults[setting] = fault

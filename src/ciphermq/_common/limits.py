@@ -40,7 +40,7 @@ MAX_CLIENT_ID: Final = 64
 """Length of a client id. X.520 allows no more characters in a certificate's CN."""
 
 MAX_HEADER_P: Final = 4 * KIB
-"""Size of a batch's readable header (P in the format), which names the receivers.
+"""Size of a batch's unencrypted header, which names the receivers.
 
 It always fits 32 client ids, or 23 group names of the greatest length. Released programs enforce
 this limit.
@@ -62,23 +62,25 @@ CLOCK_SKEW: Final = 300
 # --- key records and certificates ------------------------------------------------------------
 
 MAX_KEY_RECORD_LIFETIME: Final = 365 * DAY
-"""How long a key record, a signed public key, can be valid: no longer than a certificate."""
+"""How long a key record (a client's signed public key) can be valid: as long as a certificate."""
 
 MAX_KEY_RECORD: Final = 16 * KIB
 """Size of a key record, which holds a public key (1,216 bytes with ML-KEM), a certificate chain and
 a signature."""
 
 GROUP_RECORD_DAYS: Final = 30
-"""Days for which a group's record is valid, unless its owner chooses otherwise. A hostile broker
-can hide the removal of a member for this long."""
+"""Days for which a group's record (its signed key and list of members) is valid, unless its owner
+chooses otherwise. A hostile broker can hide the removal of a member for this long.
+"""
 
 MAX_GROUPS: Final = 256
 """Groups that one client can have at a broker, not counting deleted ones. Their records take 100 MB
 at most."""
 
 MAX_GROUP_RECORD: Final = 384 * KIB
-"""Size of a group record. 256 members take 320 kB, the former keys 34 kB, the certificates 20 kB,
-and the rest 6 kB."""
+"""Size of a group's record, which holds its keys and members. 256 members take 320 kB, the group's
+former keys 34 kB, the certificates 20 kB, and the rest 6 kB.
+"""
 
 MAX_GROUP_FILE: Final = 2 * MAX_GROUP_RECORD
 """Size of the text file in which a group's owner stores the group record."""
@@ -118,9 +120,9 @@ V1_WINDOW: Final = 1000
 # --- frames and connections ------------------------------------------------------------------
 
 MAX_LISTING: Final = 1000
-"""Rows in the answer to one LIST request, so that it fits a small frame.
+"""Rows in the answer to one LIST request, so that the answer fits a small frame.
 
-A client asks for the next page.
+A client gets a longer list page by page.
 """
 
 NETWORK_BUFFER: Final = 256 * KIB
@@ -143,8 +145,9 @@ TRUST_POLL: Final = 5.0
 system calls."""
 
 MAX_HANDSHAKES: Final = 512
-"""TLS handshakes in progress, counted from the answer to the ClientHello. Further connections wait,
-and evict handshakes that stall."""
+"""TLS handshakes in progress. A handshake counts once the server answers its ClientHello. Further
+connections wait, and evict handshakes that stall.
+"""
 
 MAX_CONNECTIONS: Final = 10_000
 """Connections to one broker. Each takes a descriptor and TLS buffers."""
@@ -153,8 +156,9 @@ MAX_CONNECTIONS_PER_CLIENT: Final = 256
 """Connections of one client, so that it can't use up the descriptors that the others need."""
 
 MAX_UNACKED_BATCHES: Final = 65_536
-"""Unacked batches on one connection, whatever credit the client grants. Without this limit, a
-client that never acks could pull a whole queue into the broker's memory."""
+"""Unacked batches on one connection, however many messages the client asks for. Without this limit,
+a client that never acks could pull a whole queue into the broker's memory.
+"""
 
 MAX_CONSUMERS_PER_CONNECTION: Final = 256
 """Consumers on one connection. Each takes memory in the broker. A client that needs more opens
@@ -196,7 +200,9 @@ NACK_BACKOFF_MAX: Final = 60.0
 """Maximum redelivery delay."""
 
 BLAMED_DELIVERIES: Final = 32
-"""How many of a crashed consumer's oldest deliveries count as a possible cause of the crash."""
+"""When a consumer crashes, this many of its oldest unacked deliveries are suspected of having
+caused the crash.
+"""
 
 MAX_REQUEUE_DELAY: Final = 1 * DAY
 """The longest delay that a receiver can choose when it requeues a message."""
@@ -223,8 +229,7 @@ MAX_QUEUE_BYTES: Final = 1 << 44
 """Bytes in a queue that has no limit of its own: 16 TiB, so that the largest payload fits."""
 
 MAX_QUEUES: Final = 100_000
-"""Queues in one broker. Each queue is written to every snapshot, and so to every segment of the
-journal."""
+"""Queues in one broker. Every file of the journal contains a snapshot that lists all queues."""
 
 MAX_EXCHANGES: Final = 10_000
 """Exchanges in one broker. Each exchange is written to every snapshot of the journal."""
@@ -237,7 +242,9 @@ MAX_QUEUE_TRIES: Final = 1_000_000
 """The most delivery attempts that a queue can allow. With back-off they take two years."""
 
 MAX_PEEK: Final = 100
-"""Batches in the answer to one PEEK request. Each is read from disk."""
+"""Batches in the answer to one PEEK request, which shows waiting messages without consuming them.
+Each batch is read from disk.
+"""
 
 REPLY_QUEUE_UNUSED: Final = 600
 """Seconds after which a reply queue without a consumer is deleted. A client that has lost its
@@ -261,15 +268,18 @@ may be off over a long weekend.
 # --- the journal ------------------------------------------------------------------------------
 
 SEGMENT_SIZE: Final = 64 * MIB
-"""Size of a journal segment, and so the most that compaction copies before it can delete a file."""
+"""Size of a segment, which is one file of the journal. Compaction must copy at most this much
+before it can delete a file.
+"""
 
 JOURNAL_RESERVE: Final = 128 * MIB
 """Disk space that the journal preallocates, so that acks and compaction can go on when the disk is
 full."""
 
 MAX_GROUP: Final = 8 * MIB
-"""Payload bytes in one group commit. A fast disk writes this much in about 10 ms, and confirms wait
-that long."""
+"""Payload bytes that the journal writes with one sync (a group commit). A fast disk writes this
+much in about 10 ms, and the senders wait that long for their confirms.
+"""
 
 RECENT_PAYLOAD_CACHE: Final = 32 * MIB
 """Cache of payloads that were just written, for consumers that wait for them. Older ones are read
@@ -278,8 +288,8 @@ from disk."""
 # --- the catalog and the logs -----------------------------------------------------------------
 
 MAX_PENDING_METADATA: Final = 65_536
-"""Batches whose metadata is not written yet, about 30 MB: a minute of a fast broker with a stalled
-disk.
+"""Batches whose metadata waits in memory to be written to the catalog. They take about 30 MB, and a
+fast broker reaches this number if its disk stalls for a minute.
 
 The metadata of further batches is lost and counted; the batches themselves are safe.
 """
@@ -308,7 +318,8 @@ HTTP_ROWS: Final = 200
 searched for by name."""
 
 HTTP_LINK_LIFETIME: Final = 300.0
-"""How long a link from `ciphermq page` is valid: enough to type it on another machine."""
+"""How long a login link from `ciphermq page` is valid: long enough to type it on another machine.
+"""
 
 # --- the audit trail --------------------------------------------------------------------------
 
@@ -350,8 +361,10 @@ KEY_CACHE_LIFETIME: Final = 300.0
 """How long a client uses a verified key record before it asks the broker again."""
 
 SEND_WINDOW: Final = 16
-"""Unconfirmed batches that a client may have, unless its broker allows fewer. This is enough for a
-few group commits of the journal, and few enough that a killed sender has little to resend."""
+"""Unconfirmed batches that a client may have, unless its broker allows fewer. This is enough to
+keep sending during a few of the broker's disk syncs, and few enough that a killed sender has little
+to resend.
+"""
 
 SEND_BATCH: Final = COMMON_PLAINTEXT - MAX_PROPERTIES
 """Bytes that a sender puts into one batch while more messages are waiting.
@@ -362,8 +375,9 @@ fifth more.
 """
 
 PREFETCH_BYTES: Final = 32 * MIB
-"""Sealed bytes that a receiver prefetches into memory. To stay near this size, the receiver adapts
-its credit to the size of the latest messages."""
+"""Sealed bytes that a receiver prefetches into memory. To stay near this size, the receiver asks
+the broker for fewer messages when the latest messages were large.
+"""
 
 ACK_INTERVAL: Final = 1.0
 """How often a receiver tells the broker which messages of a batch are done."""
@@ -371,11 +385,14 @@ ACK_INTERVAL: Final = 1.0
 ACK_LINGER: Final = 0.02
 """How long a busy receiver delays an ack, to send it together with the next acks. A receiver is
 busy if it has more batches in flight, or if batches arrive less than this time apart. The broker
-delays the ack's confirm likewise. Each separate frame would wake the other side."""
+delays its answer to the ack in the same way. Both delays save CPU time, because each separate frame
+would wake the other side.
+"""
 
 ACK_RENEWAL: Final = 60.0
-"""How often a receiver restarts the `ACK_TIMEOUT` of its waiting batches, as long as its
-application makes progress."""
+"""How often a receiver tells the broker to restart the `ACK_TIMEOUT` of the batches that it has
+prefetched. It does so only while its application makes progress.
+"""
 
 STORE_TIMEOUT: Final = 30.0
 """How long an Inbox or Outbox waits for another process that writes to it."""

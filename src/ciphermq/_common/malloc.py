@@ -8,8 +8,10 @@ from typing import Final
 from ciphermq._common import limits
 
 KEPT_MEMORY: Final = 16 * limits.MIB  # limit
-"""Size of the block that a process frees at its start to tune glibc. The process then keeps up to
-twice this much freed memory for its next batches, instead of returning it to the system."""
+"""Size of a block that a process allocates and frees once, to tune glibc's allocator. The process
+then keeps up to twice this much freed memory for its next batches, instead of returning it to the
+system.
+"""
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""Warns of an Alembic that is too old to load `ciphermq_alembic`, which protects our tables."""
+"""Warns if Alembic is too old to load our plug-in, which keeps it from dropping our tables."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _log = get_logger("client")
 
 @cache
 def is_installed() -> bool:
-    """Return whether the installed Alembic is one without plug-ins. This doesn't import Alembic."""
+    """Return whether an Alembic older than 1.18 is installed, without importing Alembic."""
     from importlib import metadata
 
     try:

@@ -1,4 +1,4 @@
-"""Creates files so that a command under sudo leaves a service's directory usable for the service.
+"""Creates files with the right owner, so that a service can still use them after a sudo command.
 
 When root creates a file in the directory of an identity, a CA or a broker, the file is given to the
 directory's owner. Elsewhere root keeps the file, because a backup or an exported key is not meant
@@ -18,7 +18,11 @@ _MARKER_FILES: Final = ("identity.toml", "ca.key", "server.key", "catalog.db", "
 
 
 def open_file(path: Path, flags: int, mode: int) -> int:
-    """Open `path` like `os.open` with ``O_CREAT``, and give a new file to the service's user."""
+    """Open `path` like `os.open` with ``O_CREAT``.
+
+    If root creates the file in the directory of an identity, a CA or a broker, the file gets the
+    directory's owner.
+    """
     with _service_directory(path.parent) as directory:
         if directory is None:
             return os.open(path, flags | os.O_CREAT, mode)
@@ -27,8 +31,8 @@ def open_file(path: Path, flags: int, mode: int) -> int:
         except FileExistsError:
             if flags & os.O_EXCL:
                 raise
-            # An existing file keeps its owner. The service could have planted a link to one of
-            # root's files, to be given that file.
+            # Don't change the owner of an existing file. The service's user could have planted a
+            # link to one of root's files, in order to become that file's owner.
             return os.open(path, flags & ~os.O_CREAT)
         _hand_over(descriptor, directory)
         return descriptor
@@ -42,8 +46,9 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
             return
         with suppress(FileExistsError):
             os.mkdir(path.name, mode, dir_fd=directory)
-        # Since the mkdir, the service could have swapped in a link or one of root's directories. So
-        # follow no link, and hand over only an empty directory.
+        # After the mkdir, the service's user could have replaced the new directory with a link, or
+        # with one of root's directories. So follow no link, and change the owner only if the
+        # directory is empty.
         made = os.open(path.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
         try:
             if not os.listdir(made):  # noqa: PTH208 - by its descriptor
@@ -54,8 +59,9 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
 
 @contextmanager
 def _service_directory(path: Path) -> Iterator[int | None]:
-    """Yield a descriptor of `path` if we are root and it is another user's service directory.
+    """Yield a descriptor of the directory `path` if new files in it need a change of owner.
 
+    That is the case if we are root, and `path` is part of another user's identity, CA or broker.
     Otherwise yield None.
     """
     if os.geteuid() != 0 or not _is_of_a_service(path):

@@ -171,7 +171,8 @@ def parse_size(text: str, unit: str = "B") -> float:
 def _clean(text: str) -> str:
     """Return `text` without the artefacts of copying from a document.
 
-    These are no-break spaces, invisible characters, full-width digits and typographic dashes.
+    The artefacts are no-break spaces, invisible characters, full-width digits and typographic
+    dashes.
     """
     if len(text) > _LONGEST:
         raise UsageError(f"the value has {len(text)} characters; at most {_LONGEST} are allowed")
@@ -182,8 +183,8 @@ def _clean(text: str) -> str:
 def _plain(character: str) -> str:
     if character == "\N{MINUS SIGN}" or unicodedata.category(character) == "Pd":
         return "-"
-    # Only full-width characters are normalised. NFKC would also turn 10 with a superscript 3 into
-    # 103.
+    # Only full-width characters are normalised. Applied to all characters, NFKC would turn "10³"
+    # into "103".
     if unicodedata.east_asian_width(character) == "F":
         return unicodedata.normalize("NFKC", character)
     return character

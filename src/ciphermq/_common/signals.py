@@ -17,7 +17,10 @@ a process two signals, and uvloop reports a signal twice if it comes right after
 _Handler = Callable[..., object]
 
 _installed: dict[_Handler, Mapping[int, Any]] = {}
-"""The handler of each active `with` block, oldest first, with the handlers that it has replaced."""
+"""The signal handlers that this module has installed and not yet removed, oldest first.
+
+Each one maps to the handlers that it replaced, by signal number.
+"""
 _forking = threading.local()
 
 
@@ -42,9 +45,9 @@ def stopping_on_signals(stop: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def noticing_signals(notice: Callable[[int], object]) -> Iterator[None]:
-    """When a signal asks a server to end, call `notice` and then the server's own handler.
+    """On a signal that asks the process to end, call `notice` and then the existing handler.
 
-    A signal without a handler keeps its effect. Outside of the main thread this does nothing.
+    A signal that has no Python handler is left alone. Outside of the main thread this does nothing.
     """
     numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)  # gunicorn passes Ctrl-C on as QUIT
     former = {number: each for number in numbers if callable(each := signal.getsignal(number))}
@@ -77,8 +80,10 @@ def _restore(handle: _Handler, former: Mapping[Any, Any]) -> None:
 
 
 def _before_fork() -> None:
-    """Block our signals during a fork. Python would drop a signal that reaches the child
-    too early."""
+    """Block the signals that this module handles, for the duration of a fork.
+
+    Otherwise Python would drop a signal that reaches the child right after the fork.
+    """
     numbers = {number for former in list(_installed.values()) for number in former}
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers) if numbers else None
 
@@ -91,7 +96,8 @@ def _after_fork() -> None:
 def _after_fork_in_child() -> None:
     """Restore the previous handlers in a forked child.
 
-    Our handlers have nothing to stop in the child, so with them it would ignore SIGTERM.
+    This module's handlers stop work that runs only in the parent. If the child kept them, SIGTERM
+    would not end the child.
     """
     while _installed:
         handle, former = _installed.popitem()

@@ -97,8 +97,11 @@ def read_config(source: Path | BinaryIO) -> bytes:
 
 
 def open_text(path: Path) -> io.TextIOWrapper:
-    """Open a file with a secret as text, without its BOM. Raises `OSError` if it is over
-    `MAX_PASSPHRASE_FILE`. Reading raises `UnicodeDecodeError` when it is not text."""
+    """Open a file that holds a secret, to read it as text without its byte-order mark.
+
+    Reading raises `OSError` if the file is larger than `MAX_PASSPHRASE_FILE`, and
+    `UnicodeDecodeError` if it is not text.
+    """
     file = io.BufferedReader(_BoundedReader(path.open("rb", buffering=0), MAX_PASSPHRASE_FILE))
     try:
         return io.TextIOWrapper(file, encoding=encoding_of(file.peek(4)))
@@ -116,9 +119,8 @@ def why_none(error: UnicodeDecodeError) -> str:
 def toml_slip(text: str, error: Exception) -> str:
     """Guess the mistake in the faulty line of the TOML `text`, and return a hint or "".
 
-    The hint is worded to be appended to an error message.
-
-    The hint never quotes the line, which may contain a password.
+    The hint is worded to be appended to an error message. It never quotes the line, which may
+    contain a password.
     """
     if "twice" in str(error):
         return ": it is there already; put these keys into the first one"
@@ -156,8 +158,8 @@ def written_path(text: str, base: Path) -> Path:
     """Resolve a path from a configuration file, relative to the directory `base`.
 
     ``~`` is the home directory, and ``$NAME`` is replaced by that environment variable if it is
-    set. But if a path with a literal ``$NAME`` exists, it is not expanded, because it may be a
-    broker's directory with messages in it.
+    set. But if the path exists with a literal ``$NAME`` in it, it is used as it is: a broker may
+    already have stored messages there.
     """
     exact = base / _expanded(text)
     if "$" not in text or exact.exists():

@@ -4,9 +4,10 @@ The standard library's pool, which `asyncio.to_thread` uses, refuses all work on
 has ended, although other threads go on. In a forked child it relies on the parent's threads, and
 waits for ever. This pool avoids both.
 
-The core also gets everything that starts or waits for a thread from this module, as
-``threads.Thread`` and so on. A simulation replaces these names to run all threads in a single one.
-Locks need no replacement, because a simulated thread is never interrupted between two statements.
+This module also re-exports the standard classes that start or wait for a thread, and CipherMQ's
+core uses them as ``threads.Thread`` and so on. A simulation replaces these names to run all threads
+in a single one. Locks need no replacement, because a simulated thread is never interrupted between
+two statements.
 """
 
 from __future__ import annotations
@@ -164,7 +165,7 @@ async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
 
 
 async def in_daemon_thread(call: Callable[[], T]) -> T:
-    """Run `call` in a daemon thread: it may block forever without keeping the program from exiting.
+    """Run `call` in a daemon thread, where it can block for ever and still let the program exit.
 
     `asyncio.to_thread` won't do for a call such as a read from a terminal where nobody types. Its
     threads are joined at exit, and nothing can interrupt that read.

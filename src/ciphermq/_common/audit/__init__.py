@@ -1,7 +1,6 @@
-"""The audit trail: a record of who did what to a broker or proxy, which can't be rewritten
-unnoticed.
+"""The audit trail: a tamper-evident record of who did what to a broker or proxy.
 
-`entries` defines the format, `trail` writes a trail, `verify` checks one, and `heads` stores the
-heads that clients have received from their brokers. A *head* is the number and hash of a trail's
-last entry.
+`entries` defines the format, `trail` writes a trail, and `verify` checks a trail. A broker tells
+each client the number and hash of its trail's last entry, which are called the trail's *head*. The
+module `heads` stores them on the client, as evidence against a later rewrite.
 """

@@ -92,8 +92,10 @@ def hash_of(line: bytes) -> str:
 def make_line(
     number: int, time_ms: int, previous: str, event: str, details: Mapping[str, Any]
 ) -> bytes:
-    """Encode an entry, without a line feed. Secrets among the details are hidden and long texts are
-    cut, as in a log."""
+    """Encode an entry, without a line feed.
+
+    As in a log, secrets among the `details` are hidden, and long texts are truncated.
+    """
     fixed = {"number": number, "time": format_time(time_ms), "previous": previous, "event": event}
     cleaned = {
         f"{key}_" if key in _RESERVED else key: clean(key, value) for key, value in details.items()

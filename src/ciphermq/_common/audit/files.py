@@ -2,8 +2,8 @@
 
 Several processes may write one trail, such as a proxy and its successor. Each process locks the
 directory while it appends, and checks whether another process has written since its last append. If
-entries were written but could not be synced, they are truncated again. Otherwise a client could be
-sent the hash of an entry that a power failure later removes.
+entries were written but could not be synced, they are removed from the file again. Otherwise a
+client could be sent the hash of an entry that a power failure later removes.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from ciphermq._common.clock import RetentionClock
 from ciphermq._common.telemetry import get_logger
 
 AUDIT_FILE: Final = 16 * limits.MIB  # limit
-"""Size at which the trail begins a new file: some 60,000 entries, which are read in a fifth of a
-second at startup.
+"""Size at which the audit trail begins a new file. Such a file has some 60,000 entries, and reading
+it at startup takes a fifth of a second.
 """
 
 _log = get_logger("audit")
@@ -109,7 +109,11 @@ class TrailFiles:
         return TrailHead(end.trail, end.number, end.hash)
 
     def _note_missing(self, known: _End | None, found: _End | None, now_ms: int) -> None:
-        """Record that another program has rotated, emptied or removed the newest file."""
+        """Report it if the trail has lost entries since this process last wrote to it.
+
+        That happens when another program rotates, empties or removes the newest file. `known` is
+        where the trail ended after that write, and `found` is where it ends now.
+        """
         if known is not None and (found is None or found.number < known.number):
             details = {"file": known.path.name, "last": known.number, "hash": known.hash}
             self._damage_events.append(Event(now_ms, "entries missing", details))
@@ -138,12 +142,12 @@ class TrailFiles:
         return end.size >= AUDIT_FILE or abs(now_ms - end.begun_ms) >= share
 
     def _old_files(self, end: _End, now_ms: int) -> tuple[list[Path], list[Event]]:
-        """Return the old files to remove when a new file begins, and the event that
-        records this."""
+        """Return the files that exceed the size or age limit, and an event for their removal."""
         files = files_in(self._directory)
         states = [path.stat() for _, path in files]
         total = sum(state.st_size for state in states)
-        # A clock that jumps ahead must not remove the trail.
+        # If the system's clock jumped ahead, every file would look old enough to remove. So use the
+        # retention clock too, which doesn't follow such a jump.
         oldest = min(now_ms, self._retention()) / 1000 - self._keep_days * limits.DAY
         gone = 0
         for state in states:
@@ -165,10 +169,11 @@ class TrailFiles:
         return [path for _, path in files[:gone]], [record]
 
     def _find_end(self, now_ms: int) -> _End | None:
-        """Return the end of the unbroken chain of entries, or None if there is no valid entry.
+        """Find the trail's last valid entry on the disk. Return None if there is no valid entry.
 
-        A crash or another program may have left bytes after that point. They are moved to a
-        separate file and reported in an event. A mere incomplete line is dropped without a report.
+        A crash or another program may have left bytes after that entry. These bytes are moved to a
+        separate file, and an event reports that. If they are only an incomplete line, they are
+        dropped without a report.
         """
         for first, path in reversed(files_in(self._directory)):
             end, chain = None, Chain(first - 1, None)
@@ -253,7 +258,7 @@ _decode: Final = msgspec.json.Decoder(Entry).decode
 
 
 class Read(NamedTuple):
-    """One line of a file."""
+    """One line of an audit trail's file."""
 
     line: bytes
     """The line's bytes, without the line feed."""
@@ -297,7 +302,7 @@ def parse(line: bytes) -> Entry | None:
 
 
 class Chain:
-    """Checks that each entry follows from the one before it."""
+    """Checks that each entry has the next number, and contains the hash of the previous entry."""
 
     def __init__(self, number: int = 0, last_hash: str | None = "") -> None:
         """Start checking after the entry with this number and hash.

@@ -1,8 +1,8 @@
-"""Stores the heads of brokers' audit trails that a client has seen, in one JSON file.
+"""Stores a client's evidence of what its brokers' audit trails contained, in one JSON file.
 
-A head is the number and hash of a trail's last entry. A broker sends its head to each client and
-can't take it back: if the trail is shortened or rewritten later, it lacks that entry or has a
-different one in its place.
+A broker sends each client its trail's *head*: the number and hash of the last entry. If the trail
+is shortened or rewritten later, that entry is missing or has a different hash, and the stored head
+proves it.
 
 A client can't tell whether a later head follows from an earlier one, because it doesn't see the
 entries between them. So a later head must not erase an earlier one, which may be the only evidence
@@ -33,23 +33,23 @@ AUDIT_HEADS: Final = 64  # limit
 _FORMAT: Final = 1
 _RUN_HEADS: Final = 1024
 _RUN_MS: Final = limits.DAY * 1000
-"""The longest time that one `HeadRun`, a group of stored entry hashes, spans.
+"""The longest time that one `HeadRun`, a group of stored entry hashes, may span.
 
-A run has a time only for its first and last hashes, so it ends after a day, or after `_RUN_HEADS`
-hashes.
+A group records only when its first and last hashes were seen. To keep those times useful, a new
+group begins after a day, or after `_RUN_HEADS` hashes.
 """
 MAX_RUNS: Final = 2048
 MAX_EARLIER_HEADS: Final = 2**16
-"""The most earlier heads (entry numbers with their hashes) that a client stores.
+"""The most hashes of audit entries that a client stores, besides the newest one of each trail.
 
-Above this number, or above `MAX_RUNS` groups of them, the oldest groups are dropped. The file is
-written at each connection, and has about 1.5 MB at this limit: five years of hourly heads, or six
-weeks of one connection a minute.
+Above this number, or above `MAX_RUNS` groups of hashes, the oldest groups are dropped. The file is
+written at each connection, and has about 1.5 MB at this limit. That is enough for five years of one
+connection an hour, or six weeks of one connection a minute.
 """
 _MARK: Final = 16
 """Length in characters of the short digest that is stored for an earlier entry's hash.
 
-That is 96 bits, too many to find another entry with the same digest.
+The digest has 96 bits, so an attacker can't find another entry with the same digest.
 """
 
 
@@ -64,16 +64,17 @@ class KeptHead(TrailHead, frozen=True):
     def of_several(self) -> bool:
         """Whether `broker` lists several servers, as it may in records that older clients stored.
 
-        Each server has its own trail, so such a record can't prove that a trail was replaced.
+        Each server has its own trail, and such a record doesn't say which server sent the hash. So
+        the record can't prove that a server's trail was replaced.
         """
         return "," in self.broker
 
 
 class HeadRun(msgspec.Struct, frozen=True):
-    """Successive heads of one trail in compact form. A head is the last entry's number and hash.
+    """A compact group of entry hashes that a client has received from one audit trail over time.
 
-    Each head is stored as its number and a short digest of its hash, which is called its *mark*. A
-    single digest of all heads could no longer be checked once the oldest of their entries had been
+    Each entry is stored as its number and a short digest of its hash. One digest for the whole
+    group would be smaller, but could no longer be checked once the group's oldest entry had been
     removed from the trail.
     """
 
@@ -83,7 +84,7 @@ class HeadRun(msgspec.Struct, frozen=True):
     until_ms: int
     """When the client saw the first and the last of these entry hashes."""
     steps: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,19}(?: [0-9]{1,19})*\Z")]
-    """The entry numbers, separated by spaces: the first in full, then each as a difference."""
+    """The first entry's number, then each further number minus the previous one, with spaces."""
     marks: str
     """A short digest of each entry's hash (see `mark`), joined without separators."""
 
@@ -103,13 +104,13 @@ class HeadRun(msgspec.Struct, frozen=True):
 
 
 class HeadFile(msgspec.Struct):
-    """The file in which a client stores heads: the numbers and hashes of trails' last entries."""
+    """The file in which a client stores the audit entry hashes that brokers have sent to it."""
 
     format: int = _FORMAT
     heads: list[KeptHead] = []
-    """For each trail, the last entry that the client has seen, in the order of storing."""
+    """The newest entry that the client has seen of each trail. The latest one stored is last."""
     earlier: list[HeadRun] = []
-    """The entry hashes that newer ones have replaced in `heads`, in compact form, oldest first."""
+    """The older entry hashes that the client has seen, in compact groups, oldest first."""
     dropped_until_ms: int = 0
     """When the newest of the dropped entry hashes was seen, or 0 if none was dropped.
 
@@ -151,13 +152,13 @@ def dump(heads: list[KeptHead]) -> bytes:
 def keep_head(
     path: Path, head: TrailHead, broker: str, now_ms: int, *, asked_ms: int | None = None
 ) -> str:
-    """Store a head, the number and hash of a trail's last entry, from the server at `broker`.
+    """Store `head`, the number and hash of the last audit entry of the server at `broker`.
 
-    Return a description of how this head conflicts with earlier heads, or "" if it doesn't.
+    Return a description of how the entry conflicts with the stored ones, or "" if it doesn't.
 
-    `asked_ms` is a time before the broker was asked, and `now_ms` a time after the head arrived.
-    Another connection may have stored a higher head since `asked_ms`. That head may simply be newer
-    than this one, so it is not reported as a sign of a shortened trail.
+    `asked_ms` is a time before the server was asked, and `now_ms` a time after its answer arrived.
+    Another connection may have stored a later entry since `asked_ms`. The trail may simply have
+    grown in between, so that case is not reported as a shortened trail.
 
     Raises `AuditError`, `IdentityError` or `OSError` when the head can't be stored.
     """
@@ -171,8 +172,9 @@ def keep_head(
         ]
         newest = max(before, key=lambda each: each.number, default=None)
         if newest is not None and newest.number > head.number:
-            # A later entry is already stored. That is no conflict if it arrived after our request.
-            # But if its time is in the future, the clock was wrong, and the time proves nothing.
+            # The client has already seen a later entry, which suggests a shortened trail. But it is
+            # no conflict if that entry arrived after we asked the server. An arrival time in the
+            # future is no such excuse, because the clock must have been wrong.
             if asked_ms is not None and asked_ms <= newest.seen_ms <= clock.now_ms():
                 return ""
             return f"it ends with entry {head.number}, and had entry {newest.number} before"

@@ -1,9 +1,10 @@
 """Writes an audit trail.
 
 Callers record an event with `Trail.note`, `note_client` or `note_unauthenticated`, which only add
-the event to a list. The trail's own thread chains, writes and syncs the waiting events, so a slow
-or full disk delays nothing else. Events that can't be written wait in a bounded buffer. Events that
-don't fit in the buffer are counted, and the count becomes an entry once the disk is writable again.
+the event to a list. The trail's own thread turns the waiting events into entries, and writes and
+syncs them. So a slow or full disk delays nothing else. Events that can't be written wait in a
+bounded buffer. Events that don't fit in the buffer are counted, and the count becomes an entry once
+the disk is writable again.
 
 Every command of an administrator gets an entry. Other events are rate-limited, because they could
 fill the disk. Each event of a client gets an entry until the client's `Allowance` is used up; after
@@ -32,12 +33,14 @@ AUDIT_RETRY: Final = 5.0  # limit
 """Delay before a failed write of the trail is retried."""
 
 AUDIT_BURST: Final = 60  # limit
-"""Burst size of the rate limit on audit entries, for each client and for all unauthenticated peers
-together. The limit refills by one entry a minute: at most 1 MB a day for each kind of event.
+"""How many audit entries a client can cause at once, before it is limited to one entry a minute.
+All unauthenticated peers share one such limit. That is at most 1 MB a day for each kind of event.
 """
 
 AUDIT_SOURCES: Final = 1000  # limit
-"""Maximum number of addresses or clients that are counted separately within a minute."""
+"""Maximum number of addresses or clients whose rate-limited events are counted separately within a
+minute. Further ones share one count.
+"""
 
 
 _MINUTE: Final = 60.0
@@ -58,8 +61,7 @@ class _Tally:
 
 
 class Allowance:
-    """A token bucket for the entries of one source: `AUDIT_BURST` at once, and one more each
-    minute."""
+    """A rate limit on audit entries: a burst of `AUDIT_BURST`, and then one entry a minute."""
 
     __slots__ = ("_at", "_left")
 
@@ -80,8 +82,10 @@ class Allowance:
 
 
 class Trail:
-    """Writes the trail in `directory`. Any thread may call its methods, and only `open` and `close`
-    wait for the disk."""
+    """Writes the audit trail in `directory`.
+
+    Any thread may call the methods, and only `open` and `close` wait for the disk.
+    """
 
     def __init__(
         self,
@@ -113,7 +117,7 @@ class Trail:
         self._thread = threads.Thread(target=self._work, name="audit trail", daemon=True)
 
     def open(self) -> None:
-        """Read the last entry's number and hash, so that even the first client gets them.
+        """Read the last entry's number and hash, so that the first client can be sent them.
 
         Call this before `start`. It waits for the disk.
         """
@@ -184,8 +188,7 @@ class Trail:
     # --- state ----------------------------------------------------------------------------------
 
     def stats(self) -> dict[str, int | float | str]:
-        """Return the counts of written, waiting and lost entries, and why writing fails, if it
-        does."""
+        """Return the counts of written, waiting and lost entries, and any current write error."""
         head = self.head
         return {
             "entries": head.number if head is not None else 0,
@@ -195,8 +198,7 @@ class Trail:
         }
 
     def close(self) -> None:
-        """Write the buffered events and stop. Events that can't be written are lost, which is
-        logged."""
+        """Write the buffered events and stop the thread. If writing fails, the events are lost."""
         with self._changed:
             self._closing = True
             self._changed.notify()
@@ -211,7 +213,7 @@ class Trail:
                 while not (self._waiting or self._closing or self._tallies_due()):
                     self._changed.wait(self._seconds_to_tallies())
                 if self._waiting and not self._closing:
-                    # Events that arrive during this wait share one sync.
+                    # Wait a little, so that events that arrive close together share one disk sync.
                     self._changed.wait(AUDIT_RETRY if self._failure else limits.AUDIT_DELAY)
                 if self._closing or self._tallies_due():
                     self._write_tallies()
@@ -231,10 +233,11 @@ class Trail:
         return max(0.0, self._tallies_since + _MINUTE - self._monotonic())
 
     def _write_tallies(self) -> None:
-        """Turn the per-minute counts into entries.
+        """Turn the counts of the last minute's rate-limited events into entries.
 
-        Unauthenticated peers get separate entries while their shared rate limit allows. Their
-        remaining counts are added up in one entry for each kind of event.
+        Each unauthenticated address gets its own entry, until the rate limit that all such
+        addresses share is reached. The remaining counts are added up in one entry for each kind of
+        event.
         """
         tallies, self._tallies = self._tallies, {}
         rest: dict[str, _Tally] = {}

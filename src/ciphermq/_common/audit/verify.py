@@ -1,12 +1,13 @@
-"""Checks that an audit trail is complete, and that it matches the heads that clients have stored.
+"""Checks that an audit trail is complete, and matches the entry hashes that clients have stored.
 
 A trail alone proves little, because whoever may write the files can rewrite all of them. The proof
 comes from the heads that clients have stored. A head is an entry's number and hash, and the hash
 covers all earlier entries. So if the trail has that entry with that hash, nothing before it was
 changed, added or removed since the client saw it.
 
-Every stored head must match, because a head that was seen after a rewrite matches the rewritten
-trail. Entries after the last stored head are not proved.
+A head that a client saw after a rewrite matches the rewritten trail. So checking the newest head is
+not enough, and every stored head must match. Nothing is proved about the entries after the newest
+stored head.
 """
 
 from __future__ import annotations
@@ -39,9 +40,11 @@ class Verdict(msgspec.Struct, kw_only=True):
     proved: int = 0
     """The number of the last entry whose hash matches one that a client has stored, or 0."""
     removed_by: int = 0
-    """The number of the entry that records the removal of the entries before `first`, or 0 if there
-    is none. If this number is greater than `proved`, the record can't be trusted: an attacker may
-    have removed the entries and written the record."""
+    """The number of the entry that records the removal of the oldest files, or 0 if there is none.
+
+    If this entry is later than `proved`, no client's hash covers it. An attacker may then have
+    removed the files and forged the entry.
+    """
     removed_at: str = ""
     """The time of the entry `removed_by`."""
     incomplete: int = 0
@@ -53,8 +56,9 @@ class Verdict(msgspec.Struct, kw_only=True):
     other_trails: int = 0
     """The number of hashes stored by clients that belong to other brokers' trails."""
     unchecked_until: str = ""
-    """Clients have dropped the entry hashes that they saw up to this time, so an earlier rewrite
-    may go unnoticed. Empty if no hash was dropped.
+    """The time up to which clients have dropped their old entry hashes, or "" if they dropped none.
+
+    A rewrite of the trail before this time may go unnoticed.
     """
 
     @property
@@ -63,7 +67,7 @@ class Verdict(msgspec.Struct, kw_only=True):
 
 
 def read_trail(directory: Path) -> Iterator[tuple[Path, Read]]:
-    """Read every line of the trail, in order. Raises `AuditError` if there is none.
+    """Read every line of the trail, in order. Raises `AuditError` if the trail is missing.
 
     Only the last line of the last file can be `torn` (still being written, or cut by a crash).
     Anywhere else, an incomplete line is damage.
@@ -102,7 +106,10 @@ def verify(
 
 
 def _follow(found: Verdict, directory: Path, hashes: dict[int, str]) -> None:
-    """Check the hash chain, and fill in `hashes` for the entry numbers that are its keys."""
+    """Check that each entry contains the previous entry's hash, and put the results in `found`.
+
+    The keys of `hashes` are entry numbers. Their values are set to the hashes of those entries.
+    """
     chain: Chain | None = None
     before: tuple[int, str] = (0, "")
     removed: dict[tuple[int, str], Entry] = {}

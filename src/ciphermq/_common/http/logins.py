@@ -1,4 +1,4 @@
-"""Login links for administrators, each valid once, and the session keys that they give.
+"""Logins to the operators' page: an administrator exchanges a one-time link for a session key.
 
 A browser gets a key, which the page sends in a header with each request. A cookie would be less
 safe: browsers separate cookies by host and not by port, so they would send it to every other
@@ -20,7 +20,9 @@ HTTP_LOGIN_LIFETIME: Final = 12 * 3600.0  # limit
 """How long an administrator's login on the page is valid: a working day."""
 
 HTTP_LOGINS: Final = 1000  # limit
-"""Maximum number of login links, and of logins. The oldest is evicted first."""
+"""Maximum number of unused login links, and separately of logins, on the operators' page. A further
+one evicts the oldest.
+"""
 
 
 _TOKEN_BYTES: Final = 32
@@ -60,8 +62,7 @@ class Logins:
         self._keys: dict[bytes, Login] = {}
 
     def make_token(self, client: str) -> str:
-        """Return a new token for `client`'s login link. It is valid once, and only for a short
-        time."""
+        """Return a new token for `client`'s login link, valid once and only for a short time."""
         return self._add(self._links, client, self.link_lifetime)
 
     def log_in(self, token: str, address: str) -> str | None:

@@ -22,8 +22,10 @@ prometheus-client have no common constant for it."""
 
 
 class Family(NamedTuple):
-    """The description of one metric: `labels` are the names of its labels, `help` says what it
-    measures and in which unit."""
+    """The description of one metric.
+
+    `labels` are the names of its labels, and `help` says what it measures and in which unit.
+    """
 
     name: str
     kind: str

@@ -7,7 +7,7 @@ states the host name that it asks for (``Host``) and the site whose page asks (`
    this server for that site. The requests then have the site's name in ``Host``. So the host must
    be an IP address, ``localhost``, this machine's own name, or one that the operator has
    configured.
-2. Requests from any other site have that site's origin, which must be equal to the host.
+2. Cross-site requests: these name the hostile site in ``Origin``. So it must match ``Host``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _PROXY_HEADERS: Final = ("forwarded", "via", "x-forwarded-for", "x-forwarded-hos
 
 
 def check_reader(request: Request, names: Collection[str] = ()) -> None:
-    """Check a request for metrics or health, by applying `check_browser` if a browser sent it.
+    """Apply `check_browser` to a request for metrics or health, but only if a browser sent it.
 
     Scrapers may know this machine by any name, so their requests are not checked. A browser is
     recognised by the ``Accept-Language`` header, which browsers always send, or by ``Origin``.
@@ -56,8 +56,8 @@ def check_browser(request: Request, names: Collection[str] = ()) -> None:
 def is_near(request: Request) -> bool:
     """Return whether a request comes from this machine, as far as that can be determined.
 
-    Behind a reverse proxy all requests come from this machine. So the request must ask for a
-    loopback name and have no header that a proxy adds.
+    Behind a reverse proxy, all requests seem to come from this machine. So the request must also
+    have a loopback name in ``Host``, and none of the headers that proxies add.
     """
     forwarded = any(name in request.headers for name in _PROXY_HEADERS)
     name = _hostname(request.headers.get("host", ""))

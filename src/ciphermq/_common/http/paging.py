@@ -34,8 +34,7 @@ class TableField(Generic[_T]):
         view: str = "",
         sortable: bool = True,
     ) -> None:
-        """Define a column. Pass ``sortable=False`` if `value` is too costly to call for
-        all items."""
+        """Define a column. Pass ``sortable=False`` if calling `value` for all items is slow."""
         self.column = Column(title, kind, view, sortable)
         self.value = value
 
@@ -120,7 +119,7 @@ async def _select(items: Sequence[_T], order: _SortOrder, skip: int, count: int)
     """
     runs = []
     for start in range(0, len(items), _SLICE):
-        # The position settles ties, so that items themselves are never compared.
+        # Each key is paired with the item's index, so equal keys never lead to comparing items.
         keys = [
             (order.key(item), at) for at, item in enumerate(items[start : start + _SLICE], start)
         ]

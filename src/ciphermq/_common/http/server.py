@@ -42,9 +42,10 @@ because unauthenticated peers choose the path."""
 _MAX_ACCEPTS: Final = 8
 """The most connections to accept in one iteration of the event loop.
 
-A connection that is closed to make room keeps its descriptor for two more iterations, and a new
-connection needs two iterations until its request is read. So a larger burst would use up
-descriptors and evict connections unread.
+At the connection limit, each new connection evicts an old one. An evicted connection keeps its
+descriptor for two more iterations, and a new connection needs two iterations until its request is
+read. So accepting many at once would use up descriptors, and would evict new connections before
+their requests are read.
 """
 _ACCEPT_PAUSE: Final = 1.0
 """Seconds until the next attempt to accept after descriptors ran out."""
@@ -137,8 +138,7 @@ class HttpServer:
 
     @property
     def port(self) -> int:
-        """The port that the server listens on. For port 0, this is the port that the
-        system chose."""
+        """The port that the server listens on, which the system chooses if 0 was requested."""
         return self._port
 
     async def close(self) -> None:
@@ -213,8 +213,10 @@ class HttpServer:
                     await _discard_rest(sock)
 
     def _protect(self, task: asyncio.Task[None] | None) -> None:
-        """Mark the connection of `task` as being answered, so that idle connections don't
-        evict it."""
+        """Record that the connection of `task` has sent its request, and is being answered.
+
+        `_evict` normally spares such a connection, and closes an idle one instead.
+        """
         if task is not None and task in self._reading:
             del self._reading[task]
             self._answering[task] = None
@@ -232,7 +234,7 @@ class HttpServer:
 
 
 def _listen(addresses: Mapping[Any, socket.AddressFamily]) -> list[socket.socket]:
-    """Return a listening socket for each address whose family this machine has."""
+    """Return a listening socket for each address. Skip IPv4 or IPv6 if this machine lacks it."""
     sockets: list[socket.socket] = []
     with contextlib.ExitStack() as undo:
         for number, (where, family) in enumerate(addresses.items(), 1):

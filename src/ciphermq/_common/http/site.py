@@ -8,9 +8,9 @@ Requests::
     POST /logout
     POST /do/NAME {"name": …}                  an action on a row
 
-Users of this machine may read without a login, where that is allowed. Everybody else, and every
-change, needs the key of an administrator's login. See `ciphermq._common.http.origin` for the
-defence against hostile web sites.
+A view is the data of one screen. If the settings allow it, users of this machine may read views
+without a login. Every other reader, and every change, needs the session key of an administrator who
+has logged in. See `ciphermq._common.http.origin` for the defence against hostile web sites.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class History:
         return [seen.get(name) for seen in self._samples][1:]
 
     def rates(self, name: str) -> list[float | None]:
-        """Return the per-second rates of a growing total between samples, oldest first."""
+        """Return by how much the counter `name` grew per second between samples, oldest first."""
         totals = [seen.get(name) for seen in self._samples]
         return [
             None if before is None or after is None else max(0.0, after - before) / self.step
@@ -103,8 +103,8 @@ class History:
 
 KEY_HEADER: Final = "ciphermq-key"
 _CACHE_FACTOR: Final = 9
-"""A view (the data of one screen of the operators' page) is cached for this many times as long as
-it took to compute, which bounds its CPU cost.
+"""The data of a screen of the operators' page is cached for this many times as long as it took to
+compute. So recomputing one screen takes at most a tenth of the time.
 """
 
 _FILES: Final = {
@@ -227,8 +227,11 @@ class Site:
         )
 
     async def _make(self, name: str, query: Mapping[str, str]) -> tuple[PageView, int]:
-        """Return a view and the time at which it was computed. A view is computed at most once a
-        second, however many people look at it, and less often if that takes long."""
+        """Return the data of the screen `name`, and the time at which it was computed.
+
+        The data is cached. So it is computed at most once a second, however many people look at it,
+        and less often if computing it is slow.
+        """
         asked = name, repr(sorted(query.items()))
         made = self._cached.get(asked)
         if made is None or not made.current:

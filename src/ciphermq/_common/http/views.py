@@ -26,7 +26,7 @@ Kind = Literal[
 ]
 """How a value is displayed. ``since`` and ``until`` are times in milliseconds. ``rate`` and
 ``byte_rate`` are totals from which the page computes rates; ``per_second`` is a rate already.
-``name`` is a link to the view `Column.view` for that name."""
+``name`` is the name of an object such as a queue, and links to its screen (see `Column.view`)."""
 
 
 class Figure(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -65,8 +65,8 @@ class Column(msgspec.Struct, frozen=True, omit_defaults=True):
 class PageAction(msgspec.Struct, frozen=True):
     """An action that an administrator can perform on an object, such as a queue.
 
-    On a table, the object is named by the row's first value. On a view, it is named by the view's
-    title.
+    If the action belongs to a table, the object's name is the first value of a row. If the action
+    belongs to a whole screen, the name is that screen's title.
     """
 
     name: str
@@ -86,8 +86,7 @@ class Paging(msgspec.Struct, frozen=True):
 
 
 class Table(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A table. Rows have their values in the order of the columns, and the first value names the
-    row."""
+    """A table. Each row has one value for each column, and its first value names the row."""
 
     title: str
     columns: list[Column]
@@ -114,7 +113,7 @@ class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the page offers a search for names, which it sends in the query as ``filter``."""
     actions: list[PageAction] = []
     parent: str = ""
-    """The name of the view that lists this view's object, such as the list of queues for a queue.
+    """The screen one level up, by name. For a queue's screen, that is the list of all queues.
     """
 
 

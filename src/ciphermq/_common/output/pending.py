@@ -1,4 +1,4 @@
-"""Records a write before it begins, so that the run after a crash can identify its bytes.
+"""Records each write to an output file beforehand, so that it can be undone after a crash.
 
 Recording only the offset is not enough, because another program may have written there since the
 crash. So the record has a checksum for each page of the write. A kill or a power cut interrupts a
@@ -38,7 +38,10 @@ last ends at a page boundary of the file."""
 
 
 def read_chunks(descriptor: int, start: int, offset: int) -> Iterator[bytes]:
-    """Read a file from position `start`, in `Chunks` that are aligned for writing at `offset`."""
+    """Read a file from position `start`, in chunks that are to be written to another file.
+
+    When the chunks are written at `offset`, each one but the last ends at a page boundary.
+    """
     while chunk := os.pread(descriptor, _CHUNK - offset % PAGE, start):
         start += len(chunk)
         offset += len(chunk)
@@ -46,7 +49,7 @@ def read_chunks(descriptor: int, start: int, offset: int) -> Iterator[bytes]:
 
 
 class PendingWrite(NamedTuple):
-    """The position and checksums of a write whose messages are not acked yet."""
+    """The position and checksums of a write to an output file, while its messages are unacked."""
 
     inode: int
     offset: int
@@ -67,8 +70,7 @@ class PendingWrite(NamedTuple):
         return cls(inode, offset, size, bytes(checksums))
 
     def found_in(self, descriptor: int) -> int:
-        """Return how many bytes from the start of this write are present in the file at
-        its offset."""
+        """Return how many bytes of this write the file has, up to the first page that differs."""
         at = self.offset
         for (checksum,) in struct.iter_unpack(">I", self.checksums):
             size = min(PAGE - at % PAGE, self.offset + self.size - at)
@@ -80,11 +82,11 @@ class PendingWrite(NamedTuple):
 
 
 class PendingWriteRow:
-    """The stored `PendingWrite` of one file.
+    """The database row that records the write in progress to one output file.
 
-    The code that owns the database deletes the row through a trigger, which fires when it commits
-    the messages. The trigger also fires if an earlier release uses the database, so the row never
-    describes bytes that were acked.
+    When the written messages are committed, a trigger deletes the row. The code that owns the
+    database defines that trigger. A trigger fires even if an earlier release uses the database, so
+    the row never describes bytes whose messages were acked.
     """
 
     def __init__(self, database: sqlite3.Connection, path: str) -> None:

@@ -1,13 +1,14 @@
-"""Appends received messages to the file that a path names, whatever other programs do to it.
+"""Appends received messages to a file that other programs may rotate, empty or append to.
 
 The writer keeps no offset between writes. It appends with ``O_APPEND``, syncs, and then checks that
 the path still names the same file and that the bytes are still there. If not, it writes the bytes
 again, to the file that the path names now. Only then may the messages be acked.
 
-The writer removes only bytes that it has identified as its own and unacked. While running, it
-identifies them by comparing them, and after a crash by a `PendingWrite`. If another program has
-appended data after such bytes, that data is moved up to close the gap. During the move it is saved
-in ``.NAME.ciphermq-tail``, so that a crash can't lose it.
+To undo a write, the writer removes only bytes that it has identified as its own and unacked. While
+running, it compares the file's bytes with those that it wrote. After a crash, it uses the checksums
+in a `PendingWrite`. If another program has appended data after such bytes, that data is moved up to
+close the gap. During the move it is saved in ``.NAME.ciphermq-tail``, so that a crash can't lose
+it.
 """
 
 from __future__ import annotations
@@ -32,16 +33,16 @@ _LAST_WRITER: Final = "user.ciphermq.writer"
 """The extended attribute that names the last receiver to write to a file.
 
 After a crash, another receiver that doesn't know of our interrupted write may have written the same
-bytes to the same place, and acked them. We must not remove those bytes. The inode can't show this,
-because a new file often gets the inode of a deleted one.
+bytes to the same place, and acked them. We must not remove those bytes. Comparing inodes would not
+reveal this case, because a new file often gets the inode of a deleted one.
 """
 
 
 def forget_writer(descriptor: int) -> None:
-    """Remove the attribute that names the file's last receiver.
+    """Remove the extended attribute that names the last receiver to write to the file.
 
-    When a killed receiver runs again, it then won't mistake newer bytes for its own interrupted
-    write.
+    If that receiver was killed and runs again, it then won't mistake newer bytes for its own
+    interrupted write and remove them.
     """
     if hasattr(os, "removexattr"):
         with suppress(OSError):
@@ -68,7 +69,8 @@ class FileWriter:
             in_use: The error message if another receiver has the file.
             lines: Whether a write must begin on a new line.
             pending: Where each write is recorded before it begins.
-            name: Identifies this receiver among receivers that record their writes elsewhere.
+            name: This receiver's name, which is stored in an extended attribute of the file. After
+                a crash, it shows whether another receiver has written to the file since.
         """
         self._path = path
         self._in_use = in_use
@@ -89,7 +91,8 @@ class FileWriter:
         They are removed even if the file has since been renamed within its directory. With
         `keep_complete`, only an incomplete write is removed.
 
-        Returns the bytes of a complete write that was kept in a renamed file, or else no bytes.
+        If `keep_complete` has left a complete write in a renamed file, return the bytes of that
+        write. Otherwise return no bytes.
         """
         kept = b""
         with self._explained():
@@ -110,7 +113,10 @@ class FileWriter:
     def _remove_pending(
         self, file: _OpenFile, write: PendingWrite, *, keep_complete: bool
     ) -> bytes:
-        """Remove the pending `write` from `file`. If `keep_complete` keeps it, return its bytes."""
+        """Remove the bytes of the uncommitted `write` from `file`, and return no bytes.
+
+        But if `keep_complete` is true and the write is complete, leave it and return its bytes.
+        """
         found = write.found_in(file.fd)
         if keep_complete and found == write.size:
             system.sync_data(file.fd)
@@ -158,7 +164,8 @@ class FileWriter:
     def _follow_path(self) -> None:
         if not self._file.is_at_path():
             former = self._file
-            # Unlock first, because a path such as /dev/stdout can open the same deleted file again.
+            # A path such as /dev/stdout can open the same deleted file again, and our own lock
+            # would then be in the way. So unlock first.
             former.unlock()
             self._file = _OpenFile(self._path, may_be_nameless=False)
             former.close()
@@ -198,8 +205,7 @@ class FileWriter:
             self._pending.store(PendingWrite.of(chunks, self._file.inode, offset))
 
     def _undo(self, chunks: Chunks, extents: list[range]) -> None:
-        """Remove the byte ranges `extents` from the file, if they still hold what we
-        wrote there."""
+        """Remove each byte range in `extents` from the file, if it still holds what we wrote."""
         start = sum(map(len, extents))
         for extent in reversed(extents):
             start -= len(extent)
@@ -246,8 +252,8 @@ class _OpenFile:
     def __init__(self, path: Path, *, may_be_nameless: bool = True) -> None:
         """Open and lock the file.
 
-        With `may_be_nameless`, a file that already has no name doesn't count as deleted. A
-        temporary file that is passed as /dev/stdout is such a file.
+        A file can lack a name from the start, such as a temporary file that is passed as
+        /dev/stdout. With `may_be_nameless`, such a file doesn't count as deleted.
         """
         self._path = path
         real = path.resolve()

@@ -58,8 +58,7 @@ class RecentRefusal(msgspec.Struct):
 
 
 class Refusals:
-    """Counts refusals by their code, and keeps the latest ones with the peer that was refused. Not
-    thread-safe.
+    """Counts refused requests by error code, and lists the latest ones. Not thread-safe.
 
     A client that is refused repeatedly has only one entry for each code, so that it can't evict the
     entries of other clients.

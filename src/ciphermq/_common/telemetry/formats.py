@@ -17,7 +17,7 @@ _RESERVED: Final = frozenset({"timestamp", "level", "logger", "message", "except
 
 
 class JsonFormatter(logging.Formatter):
-    """Formats each event as one line of JSON. A record may carry several message events."""
+    """Formats a log record as one line of JSON, or as one line for each `MessageEvent` in it."""
 
     def format(self, record: logging.LogRecord) -> str:
         # The text is cached, because a record is formatted several times. A rotating file formats
@@ -37,7 +37,8 @@ class JsonFormatter(logging.Formatter):
             "logger": record.name,
             "message": message,
         }
-        # No field may replace the line's own time or level.
+        # A field named like one of the line's own keys, such as "level", gets an underscore, so
+        # that it can't overwrite that key.
         line.update({f"{key}_" if key in _RESERVED else key: fields[key] for key in fields})
         if traceback := traceback_of(record):
             line["exception"] = traceback
@@ -61,7 +62,7 @@ class ConsoleFormatter(logging.Formatter):
 
 
 def parts(record: logging.LogRecord) -> tuple[str, dict[str, object]]:
-    """Return a record's event and fields. Another library's record has its text and no fields."""
+    """Return a log record's text and its fields. Records of other libraries have no fields."""
     parts: tuple[str, dict[str, object]] | None = getattr(record, RECORD_FIELDS, None)
     return parts if parts is not None else (record.getMessage(), {})
 

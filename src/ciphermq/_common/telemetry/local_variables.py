@@ -11,9 +11,11 @@ _MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__loader__")
 """The globals by which tools find a frame's module and its source."""
 
 _FIRST_INSTRUCTION: Final = 0
-"""The instruction offset for the copied tracebacks. In a generator, instruction 0 has the code's
-first line and no columns. Some offset is needed, because Django's error report fails for a
-traceback without one."""
+"""The instruction offset (`tb_lasti`) of the tracebacks that `remove_from` builds.
+
+Django's error report fails for a traceback without an offset. The tracebacks' frames belong to
+generators, whose instruction 0 has the code's first line number and no column numbers.
+"""
 
 
 def remove_from(error: BaseException) -> None:

@@ -4,9 +4,9 @@ It is built on the standard library's loggers and leaves their global configurat
 application that embeds the client keeps its own. Without any handler, warnings and errors go to
 standard error and the rest is dropped, as is usual in Python.
 
-Secrets are kept out of all logs in this module: fields whose names suggest a secret or a payload
-are hidden, and bytes are shown by their length unless they are as short as an id. An exception
-is logged without its local variables.
+This module keeps secrets out of all logs: fields whose names suggest a secret or a payload are
+hidden, and bytes are shown by their length unless they are as short as an id. An exception is
+logged without its local variables.
 
 Logging never raises, whatever the application's handlers and filters do.
 """
@@ -51,8 +51,7 @@ class Logger:
         self._log(logging.INFO, event, fields)
 
     def warning(self, event: str, **fields: Any) -> None:
-        """Log an event that needs attention. Pass an exception as `exc_info` to log
-        its traceback."""
+        """Log an event that needs attention. An exception in `exc_info` adds its traceback."""
         self._log(logging.WARNING, event, fields)
 
     def error(self, event: str, **fields: Any) -> None:
@@ -60,8 +59,7 @@ class Logger:
         self._log(logging.ERROR, event, fields)
 
     def critical(self, event: str, **fields: Any) -> None:
-        """Log an error that ends the program. Pass an exception as `exc_info` to log
-        its traceback."""
+        """Log an error that ends the program. An exception in `exc_info` adds its traceback."""
         self._log(logging.CRITICAL, event, fields)
 
     def exception(self, event: str, **fields: Any) -> None:
@@ -87,8 +85,9 @@ class Logger:
         # An application's log handlers write the text as it is, so a line feed from the broker or a
         # sender could forge a log line. Therefore the text is escaped.
         text = printable("".join(f" {key}={value}" for key, value in cleaned.items()))
-        # Tools group records by their format string, so the event goes there. The fields are passed
-        # as an argument, because untrusted text in them may contain a per cent sign.
+        # Error trackers group log records by their format string, so the event's fixed text is used
+        # as the format string. The fields are passed as an argument, because untrusted text in them
+        # may contain a per cent sign.
         form = printable(event).replace("%", "%%") + "%s"
         extra = {RECORD_FIELDS: (event, cleaned)}
         try:

@@ -48,8 +48,8 @@ class MessageEvent(msgspec.Struct, gc=False):
     exchange or a queue), and after the place. The wording is the same as in CipherMQ 1.x, because
     people search their logs for it."""
     place: ClassVar[int] = 0
-    """The index of the exchange or queue among the fields that a subclass adds, or 0 if the text
-    names neither.
+    """Which of a subclass's own fields, by index, holds the exchange or queue that the log line
+    names. It is 0 if the line names neither.
     """
 
     timestamp: str
@@ -95,7 +95,7 @@ class MessageAcknowledged(MessageEvent, gc=False):
 
 
 class BatchPublished(MessageEvent, gc=False):
-    """Like `MessagePublished`, for a batch."""
+    """The broker has accepted a batch that a client published."""
 
     what = "batch published"
     words = ("Published batch ", " via exchange '", "'")
@@ -109,7 +109,7 @@ class BatchPublished(MessageEvent, gc=False):
 
 
 class BatchDelivered(MessageEvent, gc=False):
-    """Like `MessageDelivered`, for the delivered messages of a batch."""
+    """Some or all messages of a batch were delivered to a client."""
 
     what = "batch delivered"
     words = ("Delivered batch ", " from queue '", "'")
@@ -122,7 +122,7 @@ class BatchDelivered(MessageEvent, gc=False):
 
 
 class BatchAcknowledged(MessageEvent, gc=False):
-    """Like `MessageAcknowledged`, for the acknowledged messages of a batch."""
+    """A client has acknowledged some or all messages of a batch."""
 
     what = "batch acknowledged"
     words = ("Batch ", " acknowledged by client, removed from its queue", "")
@@ -142,8 +142,10 @@ _Note = tuple[float, type[MessageEvent], tuple[str | int, ...]]
 
 
 class MessageLog:
-    """Collects the events of one event loop's messages. Costs next to nothing when they are not
-    logged."""
+    """Collects one event loop's log events about messages, and passes them to the log in bulk.
+
+    If these events are not logged, it costs next to nothing.
+    """
 
     def __init__(self, take: Callable[[list[MessageEvent]], None] | None = None) -> None:
         """Pass the events to `take`, many at a time. If `take` is None, nothing is logged."""
@@ -153,8 +155,7 @@ class MessageLog:
         self._notes: list[_Note] = []
 
     def note(self, kind: type[MessageEvent], *members: str | int) -> None:
-        """Record an event that happens now. `members` are the values of `kind`'s own fields, in
-        order."""
+        """Record an event of the class `kind`. `members` are the values of that class's fields."""
         if self._take is None:
             return
         notes = self._notes
@@ -196,8 +197,10 @@ _encode: Final = msgspec.json.Encoder().encode_lines
 
 
 def lines(notes: Sequence[MessageEvent]) -> str:
-    """Format events as lines, each a JSON object as `ciphermq.server.logs` describes it. The
-    last line has no line feed."""
+    """Format each event as a line of JSON, as `ciphermq.server.logs` describes it.
+
+    The last line has no line feed.
+    """
     data = _encode(notes)[:-1]
     text = data.decode()
     if data.isascii() and b"\x7f" not in data:
@@ -206,5 +209,5 @@ def lines(notes: Sequence[MessageEvent]) -> str:
 
 
 def escape(text: str) -> str:
-    """Escape the characters of a JSON text that may not be in a log line."""
+    """Escape the characters in a JSON text that could break a log line or control a terminal."""
     return NOT_IN_A_LINE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)

@@ -1,9 +1,9 @@
 """Gives each handler call its own scope in Sentry's SDK, and keeps payloads out of the events.
 
-The SDK's default integrations collect a payload as a local variable of a stack frame, in what
-they record of a query, request or command, and in the text of a library's exception. An event
-processor removes all three from the events of handler calls and of CipherMQ's log records. The
-application's other events stay as they are.
+A payload can reach Sentry in three ways: as a local variable of a stack frame, in a breadcrumb that
+records a query, request or command, and in the text of a library's exception. An event processor
+removes all three from the events of handler calls and of CipherMQ's log records. The application's
+other events stay as they are.
 
 CipherMQ never imports the SDK. This module does nothing unless the application has started it.
 """
@@ -98,13 +98,16 @@ def _without_payloads(event: dict[str, Any], _hint: object) -> dict[str, Any]:
     for exception in exceptions:
         module = exception.get("module") or ""
         if module.startswith("sqlalchemy.dialects."):
-            # For asyncpg's wrapped error, the SDK shows PostgreSQL's DETAIL, which quotes the row.
-            # The error's cause has the message.
+            # When SQLAlchemy wraps an error of asyncpg, the SDK shows PostgreSQL's DETAIL text,
+            # which quotes the row. So drop the whole text. The message is still reported, with the
+            # exception that caused this one.
             exception["value"] = ""
         elif module.startswith(_QUOTING_LIBRARIES):
             exception["value"] = _START_OF_VALUES.split(exception.get("value") or "")[0]
-    # Outside a web request, SDK 3 gives an error the last statement, URL or command as the name of
-    # its transaction. A trace keeps its name, which the application has chosen.
+    # Outside a web request, version 3 of the SDK sets an error's "transaction" to the last
+    # statement, URL or command, which may quote a payload. So remove a name of several words. An
+    # event of the type "transaction" is a performance trace, and keeps the name that the
+    # application has chosen.
     if event.get("type") != "transaction" and len(str(event.get("transaction")).split()) > 1:
         del event["transaction"]
     if isinstance(breadcrumbs := event.get("breadcrumbs"), dict):
@@ -115,8 +118,8 @@ def _without_payloads(event: dict[str, Any], _hint: object) -> dict[str, Any]:
 def _without_values(breadcrumb: dict[str, Any]) -> dict[str, Any]:
     """Reduce a library's breadcrumb to the kind of call, such as INSERT.
 
-    A statement, a URL or a command line can have values in its text too. The result is a copy,
-    because the original may belong to a web request's scope.
+    The rest of the text is dropped, because a statement, a URL or a command line can contain a
+    payload. The result is a copy, because the original may belong to a web request's scope.
     """
     if not str(breadcrumb.get("category")).startswith(_QUOTING_CATEGORIES + _QUOTING_LIBRARIES):
         return breadcrumb
