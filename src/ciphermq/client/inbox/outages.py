@@ -19,12 +19,17 @@ from ciphermq.client.database.operations import query
 from ciphermq.errors import CipherMQError, InboxError
 
 _RECOVERY: Final = 60.0
-"""For how many seconds after an interruption a pool may still have dead connections, or none."""
+"""For how many seconds after a database outage the application's connection pool may still have
+dead connections, or none at all.
+"""
 
 _EXCUSED: Final = 3
-"""How many failures of one message are blamed on an interruption although the database answers.
-Without this limit, a handler that outlasts the idle timeout of both its own and the Inbox's
-connection would be retried forever, and its message would never become a dead letter.
+"""How many failures of one message are blamed on a recent outage, although the database answers
+again. Those failures don't count as delivery attempts.
+
+A slow handler can make the database close both the handler's and the Inbox's idle connection, which
+looks like an outage. Without this limit, its message would be retried forever, and would never
+become a dead letter.
 """
 
 _DISK_FULL: Final = "53100"
@@ -32,8 +37,8 @@ _USE_DISK: Final = (
     "CREATE TEMPORARY TABLE ciphermq_probe ON COMMIT DROP AS"
     " SELECT repeat('x', 1000) FROM generate_series(1, 1000)"
 )
-"""Briefly uses a megabyte of disk. A plain query is no test, because a server with a full disk
-still answers queries.
+"""A statement that tests for a full disk by briefly using a megabyte. A plain query can't test
+that, because a server with a full disk still answers queries.
 """
 
 _REMEMBERED: Final = 4096
@@ -41,8 +46,9 @@ _BEFORE_BLOCK: Final = "_ciphermq_before_block"
 
 
 def mark_as_before_block(error: InboxError) -> None:
-    """Mark a temporary error as raised before the application's block, so not caused by the
-    message.
+    """Mark a temporary error as raised before the application's own code ran in the transaction.
+
+    The message can't have caused such an error, so `OutageProbe` treats it as an outage.
     """
     setattr(error, _BEFORE_BLOCK, error.temporary)
 
@@ -58,7 +64,7 @@ def before_block() -> Iterator[None]:
 
 
 class OutageProbe:
-    """Probes the database on an Inbox's own connection. Any thread may use it."""
+    """Tests whether the database is down, on the Inbox's own connection. Any thread may use it."""
 
     def __init__(self, own: OwnConnection) -> None:
         self._own = own
@@ -73,8 +79,8 @@ class OutageProbe:
         disconnected = any(map(failures.is_lost, errors))
         full = any(map(failures.is_full, errors))
         try:
-            # A server that is shutting down, or has no free slot, may still serve existing
-            # connections. So test a new connection after such errors.
+            # A server that is shutting down, or has reached its connection limit, may still serve
+            # existing connections. So test a new connection after such errors.
             self._own.probe(anew=disconnected or full)
             if _DISK_FULL in map(failures.sqlstate, errors):
                 self._own.run(query(_USE_DISK))
@@ -83,7 +89,7 @@ class OutageProbe:
             # worked and may be wrong. The handler's error is then the only evidence.
             down = isinstance(answer, InboxError) and answer.temporary and self._own.has_connected
             return down or failures.is_database_failure(error)
-        if full:  # the probe may have succeeded because a slot or disk space became free
+        if full:  # a connection or disk space may have become free just before the probe
             return self._excuses(message_id)
         recovering = clock.source.monotonic() - self._own.interrupted_at < _RECOVERY
         return recovering and any(map(failures.is_temporary, errors)) and self._excuses(message_id)

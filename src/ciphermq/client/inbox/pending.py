@@ -1,4 +1,4 @@
-"""Opened batches that an Inbox stores, so that the broker may delete them at once.
+"""Stores decrypted batches in an Inbox with `store_payloads`, so the broker can delete them.
 
 A stored message is pending until it is done. Either a receiver holds the message, or it waits in a
 heap until it is due: at once after a crash, or after a delay following a nack. A batch that is
@@ -64,9 +64,9 @@ _REKEY_REJECTED: Final = (
     "INSERT INTO ciphermq_inbox_rejected SELECT * FROM ciphermq_inbox_rekeyed",
     "DROP TABLE ciphermq_inbox_rekeyed",
 )
-"""Changes the primary key of the table of rejected messages. With the id alone as the key, one
-sender's message would replace another's. The columns stay the same and every release can use both
-forms, so the schema version doesn't change.
+"""The statements that add the sender and the queue to the primary key of the table of rejected
+messages. With the id alone as the key, one sender's message would replace another's. The columns
+stay the same and every release can use both forms, so the schema version doesn't change.
 """
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -80,7 +80,8 @@ class Rejected(msgspec.Struct, frozen=True):
     Attributes:
         message_id: The message's id.
         sender: The client id of its signer.
-        queue: The queue that it came from; after a retry queue, the one that it was sent to.
+        queue: The queue that it came from. If that was a retry queue, the queue that it was sent
+            to.
         reason: A short code for the cause.
         detail: An explanation.
         at_ms: When it was rejected, in milliseconds since 1970.
@@ -97,7 +98,7 @@ class Rejected(msgspec.Struct, frozen=True):
 
 
 class _Due(NamedTuple):
-    """Pending messages that no receiver holds."""
+    """Stored messages of one batch that wait to be delivered at the time `at`."""
 
     at: float
     seq: int
@@ -106,11 +107,11 @@ class _Due(NamedTuple):
 
 
 class PendingMessages:
-    """An Inbox's pending messages.
+    """The messages whose payloads an Inbox has stored, and that are not done yet.
 
-    `seq` is the number of a batch's row in the Inbox. After a restore under a running receiver,
-    another batch may get that number. So a `seq` from memory is trusted only if the batch's id
-    matches too.
+    `seq` is the number of a batch's row in the Inbox. If the database is restored from a backup
+    while a receiver runs, another batch may get that number. So a `seq` from memory is trusted only
+    if the batch's id matches too.
     """
 
     def __init__(
@@ -120,16 +121,18 @@ class PendingMessages:
         passing: Callable[[], float],
         mark: Callable[[DeliveryInfo, Bitmap], object],
     ) -> None:
-        """`clock` returns the time of day, and `passing` is the clock for delays. `mark` records,
-        inside a transaction, that messages are done.
+        """Use the tables in `store`.
+
+        `clock` returns the time of day, and `passing` is the clock that measures delays. `mark` is
+        called inside a transaction to record that messages are done.
         """
         self._store = store
         self._clock = clock
         self._passing = passing
         self._mark = mark
         self._due: defaultdict[str, list[_Due]] = defaultdict(list)
-        """A heap of waiting messages for each queue. All other pending messages are with a
-        receiver.
+        """For each queue, a heap of the stored messages that wait for delivery. All other stored
+        messages have been delivered to a receiver.
         """
         self._wakers: defaultdict[str, list[Callable[[], None]]] = defaultdict(list)
         """For each queue, the functions that wake the receivers which are waiting for a message."""
@@ -190,8 +193,8 @@ class PendingMessages:
         for seq, queue, count, opened, encoded in self._store.ask(
             "SELECT seq, queue, count, open, origin FROM ciphermq_inbox_pending ORDER BY seq"
         ):
-            # 2.0.0b2 stored the copy from a retry queue separately from the original. If the other
-            # copy is done by now, this one is finished too.
+            # Release 2.0.0b2 stored a message twice if it also arrived through a retry queue. If
+            # the other copy is done by now, mark this copy as finished too.
             origin = _decode_origin(encoded)
             with suppress(DuplicateConflict):
                 if stale := done(origin) & bitmap.decode(opened, count):
@@ -224,7 +227,7 @@ class PendingMessages:
                 "SELECT open, tries, origin, plaintext FROM ciphermq_inbox_pending WHERE seq = ?",
                 (due.seq,),
             )
-            if not rows:  # its former receiver has finished it in the meantime
+            if not rows:  # the receiver that had the batch before has finished it meanwhile
                 continue
             opened, tries, encoded, plaintext = rows[0]
             origin = _decode_origin(encoded)
@@ -349,8 +352,9 @@ def _levels(tries: bytes, count: int) -> Levels:
 
 
 class PendingDelivery:
-    """A `messages.DeliveryHolder` for stored messages. The broker has already deleted them, so they
-    are settled with the Inbox.
+    """Settles messages whose payloads the Inbox has stored. It implements `acks.DeliveryHolder`.
+
+    The broker has already deleted these messages, so they are settled in the Inbox instead.
     """
 
     __slots__ = ("_flusher", "_kept", "_origin", "_seq")
@@ -368,8 +372,9 @@ class PendingDelivery:
 
     @property
     def is_stored(self) -> bool:
-        """Whether the Inbox still has pending messages of this batch. If so, no prune has forgotten
-        it.
+        """Whether the Inbox still stores unfinished messages of this batch.
+
+        If so, the batch's record is intact, because pruning skips such batches.
         """
         return self._kept.holds(self._seq, self._origin)
 

@@ -1,11 +1,11 @@
-"""Decides how far an Inbox with `remember` may forget, without a database.
+"""Decides which old entries an Inbox with `remember` may delete. This module uses no database.
 
 An entry has only the time at which its batch was made. After an outage, an entry that was written
 seconds ago can therefore look older than `remember`. Deleting it would make the Inbox refuse all
 earlier batches, also those that are still waiting for their first delivery.
 
-So each prune makes a note of the newest batch in the Inbox. A later prune forgets up to that batch
-only when `remember` has passed since the note. Losing a note only delays the forgetting.
+So each prune makes a note of the newest batch in the Inbox. A later prune deletes entries up to
+that batch only when `remember` has passed since the note. Losing a note only delays the deletion.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ from typing import Final, NamedTuple
 from ciphermq._common import limits
 
 ROW: Final = "ciphermq\tprunes"
-"""The row of `ciphermq_inbox_streams` that has the notes. Every other row has a queue's name, which
-can't contain a tab. So older releases ignore this row, and the notes need no migration."""
+"""The key of the row in `ciphermq_inbox_streams` that stores the history of earlier prunes. Every
+other row's key is a queue's name, which can't contain a tab. So older releases ignore this row, and
+it needs no migration.
+"""
 
 _NOTE: Final = struct.Struct(">qq")
 _HOUR_MS: Final = 3_600_000
@@ -30,16 +32,20 @@ class _Note(NamedTuple):
 
 
 class PruneDecision(NamedTuple):
-    """The limits of one prune."""
+    """Which entries one prune may delete, and the history to store for the next prune."""
 
     before_ms: int
-    """The batches that were made before this time may be forgotten."""
+    """The entries of batches that were made before this time may be deleted."""
     notes: bytes
-    """The notes to store for the next prune."""
+    """The encoded history: when earlier prunes ran, and the Inbox's newest batch at each."""
 
 
 def decide(stored_notes: bytes, *, now_ms: int, newest_ms: int, remember_ms: int) -> PruneDecision:
-    """Decide how far a prune may go. `newest_ms` is the creation time of the newest batch, or 0."""
+    """Decide up to which time a prune may delete entries.
+
+    `stored_notes` is the history of earlier prunes. `newest_ms` is the creation time of the Inbox's
+    newest batch, or 0 if it has none.
+    """
     # Either `newest_ms` or `now_ms` may come from a clock that is ahead. Use the earlier time, so
     # that a wrong clock doesn't make the Inbox forget everything.
     newest_ms = min(newest_ms, now_ms)
@@ -53,7 +59,8 @@ def decide(stored_notes: bytes, *, now_ms: int, newest_ms: int, remember_ms: int
 
     notes = expired[-1:] + recent
     if newest_ms > max((note.newest_ms for note in notes), default=0):
-        # Replicas can start many times in an hour, and one note for each hour is enough.
+        # Each process prunes when it starts, which can happen many times in an hour. One note for
+        # each hour is enough, so replace this hour's note.
         if recent and recent[-1].at_ms // _HOUR_MS == now_ms // _HOUR_MS:
             notes.pop()
         notes.append(_Note(now_ms, newest_ms))
@@ -61,8 +68,10 @@ def decide(stored_notes: bytes, *, now_ms: int, newest_ms: int, remember_ms: int
 
 
 def _latest_valid_ms(now_ms: int) -> int:
-    """Return the latest plausible time of a note. A later note is from a clock that was ahead, and
-    would hold up all notes after it.
+    """Return the latest time that an entry in the history of prunes can plausibly have.
+
+    An entry with a later time is from a clock that was ahead, and would hold up all entries after
+    it.
     """
     return now_ms + limits.CLOCK_SKEW * 1000
 

@@ -77,7 +77,7 @@ class Inbox(InboxBase):
             once. They are readable in the database.
         timeout: How long to wait for another process that is writing to the file.
         remember: How long done messages are remembered, at least a day. Older batches may become
-            dead letters, done or not. None: forever.
+            dead letters, whether or not they were done. With None, messages are remembered forever.
         clock: Returns the time in seconds since 1970.
 
     Attributes:
@@ -175,9 +175,9 @@ class Inbox(InboxBase):
         Raises:
             AlreadyDone: All of `work` was done before, for example by a receiver that shares this
                 Inbox. The block doesn't run, and the messages are acked.
-            PartlyDone: A `Message` was done before and other `work` was not, or two deliveries of
-                a `Message` are among `work`. The block doesn't run, since it would repeat that
-                message's effect. What was done is acked.
+            PartlyDone: A `Message` was done before and other `work` was not, or two deliveries of a
+                `Message` are among `work`. The block doesn't run, since it would repeat that
+                message's effect. The messages that were done before are acked.
             BatchTooOld: The Inbox may have forgotten a message, so the block doesn't run.
             InboxError: The Inbox can't be written.
             UsageError: A message came through another Inbox, a transaction is open already, or the
@@ -253,9 +253,10 @@ class Inbox(InboxBase):
         return self._kept.rejected()
 
     def prune(self) -> int:
-        """Forget the batches that were done `remember` ago. The Inbox also does this by itself.
+        """Delete the records of batches that have been done for longer than `remember`.
 
-        That time counts from the first prune after a batch was done.
+        The Inbox also does this by itself. The time counts from the first prune after a batch was
+        done.
 
         Returns:
             The number of forgotten batches.
@@ -272,16 +273,16 @@ class Inbox(InboxBase):
         if not 0 <= self._clock() - self._pruned_at < STORE_PRUNE:
             self.prune()
         batches = []
-        # A payload that came in chunks is not stored here. It stays with the broker until its
-        # message is done.
+        # Even with `store_payloads`, a large payload that came in chunks is not stored in the
+        # Inbox. It stays with the broker until its message is done.
         for kept, some in groupby(
             arrivals, lambda each: self.store_payloads and not each.messages.in_pieces
         ):
             if kept:
                 batches += self._keep(list(some), teller)
                 continue
-            # Look all batches up before filtering any, because after an error the caller passes all
-            # of them again.
+            # Look all batches up before filtering any, because filtering acks duplicates and starts
+            # to track the other messages. If a lookup fails, the caller passes all batches again.
             for arrival, known in [(each, self._look_up(each)) for each in some]:
                 batches += self._filter(arrival, known, teller)
         return batches
@@ -301,8 +302,8 @@ class Inbox(InboxBase):
     def _known(self, origin: DeliveryInfo, acking: Bitmap = 0) -> Known:
         """Return the batch's done messages, or the error with which to refuse it.
 
-        `acking` are the messages that the caller will ack if they are done. Their entries are
-        synced first.
+        `acking` has the messages that the caller will ack if they are done. If any of them is done,
+        the database's log is synced first, because the entry may not be on disk yet.
         """
         try:
             done = self._rows.admitted(origin)
@@ -337,7 +338,8 @@ class Inbox(InboxBase):
         batches = []
         for arrival, origin, done, fresh, seq in stored:
             self.duplicates += (arrival.live & ~fresh).bit_count()
-            # Issue the receipts before the ack, so that the ack can wait for them.
+            # Send the receipts first, because the ack of a message with an ordering key waits until
+            # the broker has confirmed its receipt.
             if origin.receipts and done:
                 rejected = self._kept.rejected_among(origin, done)
                 teller.receipt(origin, done & ~rejected, rejected=False)

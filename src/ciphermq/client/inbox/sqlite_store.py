@@ -1,5 +1,4 @@
-"""An Inbox's connection to SQLite, on which the record that a message is done survives a power
-cut."""
+"""An Inbox's connection to SQLite, whose commits survive a power cut."""
 
 from __future__ import annotations
 
@@ -13,19 +12,26 @@ from ciphermq._common import system
 from ciphermq.client.sqlite import SqliteStore
 
 _FULL: Final = 2
-"""The lowest ``PRAGMA synchronous`` that syncs each commit in WAL mode, which our own files use."""
+"""The value of ``PRAGMA synchronous`` for a file that the Inbox opens itself. Such a file is in WAL
+mode, where this is the lowest value that syncs each commit.
+"""
 _EXTRA: Final = 3
-"""The level for an application's file. That file may use a rollback journal, and only this level
-syncs the journal's deletion.
+"""The value of ``PRAGMA synchronous`` for the application's own database. That database may use a
+rollback journal, and only this value syncs the journal's deletion, which is the commit.
 """
 
 
 class DurableStore(SqliteStore):
-    """A store that syncs each commit whatever the connection's setting, because an ack follows."""
+    """A SQLite store that syncs each commit to disk, whatever the connection's own setting.
+
+    The broker gets an ack after the commit, so the commit must survive a power cut.
+    """
 
     check_file: Callable[[], None] | None = None
-    """Raises an error if the connection's file is no longer the database. It is called at both
-    ends of a transaction, and before a duplicate is acked."""
+    """A function that raises an error if the open file is no longer the database, as when it was
+    deleted or replaced. It is called at both ends of a transaction, and before a duplicate is
+    acked.
+    """
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
@@ -54,10 +60,10 @@ class DurableStore(SqliteStore):
     def sync_log(self) -> None:
         """Make all visible commits durable. This is needed before a duplicate is acked.
 
-        The process that committed may have been killed between its write and its sync. This method
-        takes no lock, so it works during another process's transaction. Closing a file drops a
-        process's locks on it, but that is harmless here, because SQLite holds no locks on the log
-        file.
+        The process that recorded the message as done may have been killed between its write and its
+        sync. This method takes no lock, so it works during another process's transaction. Closing a
+        file drops a process's locks on it, but that is harmless here, because SQLite holds no locks
+        on the log file.
         """
         self._check_file()
         if self.path is None:

@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 def add(store: SqliteStore, sightings: Sequence[Sighting]) -> None:
-    """Store sightings, inside the caller's transaction."""
+    """Store the sequence numbers of settled messages, inside the caller's transaction."""
     if sightings:
         _create(store)
     for each in sightings:
@@ -50,7 +50,10 @@ def review(
     sightings: Sequence[Sighting],
     change: Callable[[SeenStreams], T],
 ) -> T:
-    """Implement `InboxBase.review` for SQLite."""
+    """Merge a queue's new sequence numbers into its stored record, and call `change` with it.
+
+    This implements `InboxBase.review` for SQLite.
+    """
     made = "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_inbox_streams'"
     if not sightings and not store.ask(made):
         result = change(streams := SeenStreams())

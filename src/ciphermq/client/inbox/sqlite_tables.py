@@ -9,9 +9,9 @@ A batch that an exchange routed to several queues is done once for each of them,
 an Inbox. A queue's dead letters count as that queue's, and a direct message counts for the queue
 that it was sent to (`inbox_base.queue_of`).
 
-Messages from an Outbox are identified by the ids of their runs. An earlier release that has used
-this file, or still shares it, identifies them by their carrier, the batch that delivered them. So
-both ids are recorded, and either one makes a message count as done.
+Messages from an Outbox are identified by the ids that the Outbox gave them. An earlier release that
+has used this file, or still shares it, identifies them by the id of their *carrier*, the batch that
+delivered them. So both ids are recorded, and either one makes a message count as done.
 
 With `remember`, the Inbox stores the time before which batches may have been forgotten. It refuses
 unknown batches that are older, because they may have been done. It compares the stored time with
@@ -60,7 +60,8 @@ _FIRST: Final = f"""
 
 # The migration drops the old table instead of changing it. A program that knows only the old table
 # then stops, instead of repeating messages that this release has handled. The old table forgot
-# batches after 31 days, and the new cut-off allows for a clock skew of `limits.CLOCK_SKEW`.
+# batches after 31 days, so the migration marks older batches as possibly forgotten. That cut-off
+# allows for a clock skew of `limits.CLOCK_SKEW`.
 _SECOND: Final = """
     CREATE TABLE ciphermq_inbox_source (
         number INTEGER PRIMARY KEY,
@@ -113,8 +114,9 @@ _TOGETHER: Final = 10_000
 _SOURCES: Final = """
     SELECT number FROM ciphermq_inbox_source WHERE sender = ? AND queue IN (?, '')
 """
-"""Finds the sources of a sender and a queue: one or two, or none before the first batch. A source
-is never removed.
+"""Finds the numbers that stand for a sender and a queue in the other tables. There may be two,
+because entries from the first schema version have no queue. There is none before the sender's first
+batch. These numbers are never removed.
 """
 _FIND: Final = """
     SELECT digest, x'', NULL FROM ciphermq_inbox_done
@@ -122,7 +124,9 @@ _FIND: Final = """
     UNION ALL SELECT digest, done, seq FROM ciphermq_inbox_batch
         WHERE batch_id = :id AND source IN (:one, :other)
 """
-"""Finds a batch. The sources' numbers are parameters, because a join takes five times as long."""
+"""Finds a batch among the done and the unfinished batches. The numbers for its sender and queue
+(from `_SOURCES`) are passed as parameters, because a join takes five times as long.
+"""
 _ELSEWHERE: Final = """
     SELECT queue, digest, x'' FROM ciphermq_inbox_source CROSS JOIN ciphermq_inbox_done
         WHERE sender = :sender AND queue != :queue AND source = number AND batch_id = :id
@@ -160,15 +164,17 @@ _FORGET: Final = (
 
 
 class _DoneBatch(NamedTuple):
-    """What is remembered of a batch."""
+    """What the Inbox has recorded about a batch: which of its messages are done."""
 
     done: Bitmap
     seq: int | None
-    """The number of its row in `ciphermq_inbox_batch`."""
+    """The number of the batch's row in `ciphermq_inbox_batch`, or None if it has no row there."""
 
 
 Carriers = dict[tuple[object, ...], Bitmap]
-"""Caches the done messages of each carrier that one transaction has looked up."""
+"""One transaction's cache of the done messages of each carrier. A carrier is the delivered batch in
+which an Outbox has packed messages with ids of their own.
+"""
 
 _UNKNOWN: Final = _DoneBatch(0, None)
 
@@ -183,8 +189,10 @@ class InboxTables:
         remember: float | None,
         on_done: Callable[[int, int, Bitmap], None],
     ) -> None:
-        """`Inbox` explains `remember`. `on_done` is called when messages of an unfinished batch
-        become done. It gets the row's number, the batch's message count, and the messages.
+        """Use the tables in `store`. Done batches are kept for `remember` seconds, or forever.
+
+        `on_done` is called when messages of an unfinished batch become done. It gets the row's
+        number, the batch's message count, and the messages.
         """
         self._store = store
         self._clock = clock
@@ -201,13 +209,14 @@ class InboxTables:
         )
 
     def admitted(self, origin: DeliveryInfo, carriers: Carriers | None = None) -> Bitmap:
-        """Do what `done` does, for a batch whose messages are about to be delivered or handled.
+        """Return the done messages of a batch that is about to be delivered or handled.
 
-        Raises `BatchTooOld` if the batch may have been forgotten.
+        Unlike `done`, this raises `BatchTooOld` if the batch's record may have been pruned.
         """
         known = self._find(origin)
-        # Read the cut-off time after the batch: `prune` writes that time before it deletes batches,
-        # so a batch that was just deleted is always found too old.
+        # Look the batch up first, and only then read the time before which batches may have been
+        # pruned. `prune` writes that time before it deletes batches, so a batch that was just
+        # deleted is always found too old.
         if known is _UNKNOWN:
             error = too_old(origin, self._forgotten_ms(), self._store.place)
             if error is not None:
@@ -238,7 +247,11 @@ class InboxTables:
         return known[key] >> origin.carrier.start & bitmap.full(origin.count)
 
     def mark_all(self, work: Iterable[tuple[DeliveryInfo, Bitmap]]) -> None:
-        """Call `mark` for each item of `work`, with only one write for all runs of a carrier."""
+        """Record all messages in `work` as done.
+
+        An Outbox's messages are also recorded under the id of the batch that carried them. That
+        takes only one write for each such batch, however many items of `work` came in it.
+        """
         carriers: dict[tuple[object, ...], tuple[DeliveryInfo, Bitmap]] = {}
         for origin, bits in work:
             if not bits:
@@ -258,15 +271,18 @@ class InboxTables:
         forgotten.
         """
         if bits and (carrier := _carrier_of(origin)) is not None and origin.carrier is not None:
-            # If the sender has reused the carrier's id, a stored message must still be able to
-            # finish.
+            # Earlier releases know these messages by the id of the batch that carried them, so
+            # record that id too. If the sender has reused that id, ignore the conflict, because a
+            # stored message must still be able to finish.
             with suppress(DuplicateConflict):
                 self.mark(carrier, bits << origin.carrier.start)
         if bits and retry_queue_of(origin):
             with suppress(DuplicateConflict):
                 self.mark(replace(origin, routing_key="", receiver="", carrier=None), bits)
         known = self._find(origin)
-        # If messages are already done, the caller's commit may write nothing, and so sync nothing.
+        # The caller will ack these messages after its commit. If they are already done, that commit
+        # may write nothing, and so sync nothing. Their earlier entry may not be on disk yet, so
+        # sync it here.
         if bits & known.done:
             self._store.sync_log()
         done, seq = known.done | bits, known.seq
@@ -275,7 +291,8 @@ class InboxTables:
             if known is not _UNKNOWN:
                 return None
             if not whole:
-                # A new row for a forgotten batch would say that its other messages are not done.
+                # Don't create a row for a batch whose record may have been pruned. The new row
+                # would wrongly say that the batch's other messages are not done.
                 forgotten = too_old(origin, self._forgotten_ms(), self._store.place)
                 return None if forgotten else self._insert(origin, done)
         elif bits:
@@ -363,12 +380,14 @@ class InboxTables:
             return
         remember_ms, now_ms = int(self._remember * 1000), self._now_ms()
         old_ms = self._decide_on_prune(now_ms, remember_ms)
-        # Advance the cut-off only as far as batches are really deleted. If all clocks are ahead, a
-        # later cut-off would make the Inbox refuse every new batch once the clocks are corrected.
+        # The Inbox refuses unknown batches from before the cut-off. So advance the cut-off only to
+        # the newest batch that is really deleted. If all clocks are ahead, a later cut-off would
+        # make the Inbox refuse every new batch once the clocks are corrected.
         old = self._store.ask(_NEWEST_BEFORE, {"id": old_ms.to_bytes(6, "big")})
         before_ms = max((made_ms(each) + 1 for row in old for each in row if each), default=0)
         with self._store.transaction():
-            # Store the cut-off before deleting anything, so that no forgotten batch is accepted.
+            # Store the cut-off before deleting anything. Otherwise a batch whose record was just
+            # deleted could be accepted as new.
             if before_ms > self._forgotten_ms():
                 self._store.run("DELETE FROM ciphermq_inbox_forgotten")
                 self._store.run("INSERT INTO ciphermq_inbox_forgotten VALUES (?)", (before_ms,))
@@ -385,7 +404,7 @@ class InboxTables:
                 yield count
 
     def _decide_on_prune(self, now_ms: int, remember_ms: int) -> int:
-        """Note this prune, and return the time before which batches may be forgotten."""
+        """Add this prune to the stored history, and return the cut-off for deleting batches."""
         with self._store.transaction():
             stored_notes = sqlite_streams.read_row(self._store, prune_history.ROW) or b""
             newest = [made_ms(each) for row in self._store.ask(_NEWEST) for each in row if each]
@@ -409,8 +428,10 @@ def _name_of(carrier: DeliveryInfo) -> tuple[object, ...]:
 
 
 def _carrier_of(origin: DeliveryInfo) -> DeliveryInfo | None:
-    """Return the carrier by which earlier releases identify these messages, or None if they have no
-    such second id.
+    """Return the delivered batch in which an Outbox has packed these messages, or None.
+
+    Earlier releases identify the messages by that batch's id, and not by their own ids. The result
+    is None if the messages have no such second id.
     """
     carrier = origin.carrier
     if carrier is None or carrier.again or carrier.batch_id == origin.batch_id:

@@ -5,8 +5,12 @@ acks are collected and flushed together: when enough batches are done, when the 
 and at least every `limits.ACK_INTERVAL`.
 
 The order matters: the Inbox commits "done" before the broker gets the ack. After a crash between
-the two, the messages are redelivered and the Inbox knows them. In the other order they would be
-lost.
+the two, the messages are redelivered and the Inbox drops them as duplicates. In the other order
+they would be lost.
+
+Sets of messages within a batch are bitmaps, usually named `bits`. An Outbox may pack messages that
+it stored under different ids into one batch. Each such group is a *run* (see `runs`), and is acked
+and deduplicated like a batch of its own.
 """
 
 from __future__ import annotations
@@ -30,19 +34,20 @@ _FLUSHED_TOGETHER: Final = 8
 disk sync.
 """
 _RUNS_AS_ONE: Final = 16
-"""A finished run counts towards `_FLUSHED_TOGETHER` as its share of its batch, but this many runs
-always count as a whole batch.
+"""A batch from an Outbox is split into smaller groups of messages, called runs. A finished run
+counts towards `_FLUSHED_TOGETHER` as a fraction of a batch, but at least as 1 / this number.
 """
 
 
 class DeliveryHolder(Protocol):
-    """Whatever holds a delivered batch until it is settled: the broker, or an Inbox that stores
-    payloads.
+    """The interface through which a delivered batch's messages are acked, nacked or requeued.
+
+    Behind it is the broker, or an Inbox that stores payloads.
     """
 
     @property
     def lost(self) -> bool:
-        """Whether the batch will be redelivered, however this delivery is settled."""
+        """Whether the batch will be redelivered even if it is acked, as after a lost connection."""
 
     def ack(self, bits: Bitmap) -> None:
         """Ack these messages.
@@ -61,14 +66,13 @@ class DeliveryHolder(Protocol):
         """
 
     def release(self, bits: Bitmap) -> None:
-        """Requeue these messages without counting a delivery attempt, because the receiver
-        stops.
-        """
+        """Requeue these messages when the receiver stops, without counting a delivery attempt."""
 
 
 class RunDelivery:
-    """The `DeliveryHolder` of one run. It settles the run's messages in the batch that carries
-    them.
+    """Settles a run: consecutive messages from the index `start` of the delivered batch `whole`.
+
+    The run's bitmaps count from its own first message, so each method shifts them by `start`.
     """
 
     __slots__ = ("start", "whole")
@@ -117,20 +121,24 @@ class AckStore(Protocol):
 
 
 class NumberListener(Protocol):
-    """Is told which numbered messages are settled, from any thread. `GapWatch` implements this."""
+    """Is told, from any thread, which messages with sequence numbers have been settled.
+
+    `GapWatch` implements this, to detect numbers that never arrive.
+    """
 
     def acked(self, origin: DeliveryInfo, bits: Bitmap, *, stored: bool) -> None:
-        """Note that these messages are acked. `stored` says whether an Inbox has stored their
-        numbers.
+        """Note that these messages are acked.
+
+        `stored` says whether an Inbox has already stored their sequence numbers.
         """
 
     def returning(
         self, origin: DeliveryInfo, bits: Bitmap, send: Callable[[], None], *, block: bool = True
     ) -> None:
-        """Store the numbers of these failed messages, and then call `send`, which sends their nack.
+        """Store the sequence numbers of these failed messages, and then call `send` to nack them.
 
         If `block` is false and this thread would have to write to the Inbox, the write is left to
-        the next check for gaps.
+        the next check for missing messages.
         """
 
 
@@ -141,13 +149,18 @@ were rejected, and False if the Inbox has committed them as done. Any thread may
 
 
 RetryInPlace = Callable[["BatchAcks", Bitmap, float | None, bool], bool]
-"""A callback that is offered each requeue, with the delay and whether it counts as an attempt. It
-returns True if it will retry the messages itself. They then stay unacked at the broker.
+"""A callback that can take over a requeue. It gets the batch, the messages, the delay, and whether
+the requeue counts as a delivery attempt. It returns True if it will retry the messages itself, in
+which case they stay unacked at the broker.
 """
 
 
 class BatchAcks:
-    """The ack state of one delivered batch. Each message goes from open to acked to flushed."""
+    """The ack state of one delivered batch, as bitmaps of its messages.
+
+    A message is *open* until the application settles it. An acked message then waits until its ack
+    is *flushed*: committed to the Inbox, if there is one, and sent to the broker.
+    """
 
     __slots__ = (
         "_flusher",
@@ -184,8 +197,8 @@ class BatchAcks:
         self.timed_out: Bitmap = 0
         """Messages whose handlers have timed out, so that no transaction may complete them."""
         self.unshared: Bitmap = 0
-        """Messages whose shared transaction has failed, so that each needs a transaction of its
-        own.
+        """Messages that were handled together with others in a transaction that failed. Each of
+        them must now get a transaction of its own.
         """
         self.delivery = delivery
         self._flusher = flusher
@@ -221,7 +234,8 @@ class BatchAcks:
     ) -> None:
         """Requeue these messages, or make them dead letters if `requeue` is false.
 
-        Messages whose effect is already committed are acked: otherwise they would be handled twice.
+        Messages that the Inbox has already recorded as done are acked instead, because their effect
+        has been committed.
         """
         with self._flusher.lock:
             self.ack(bits & self.committed)
@@ -257,8 +271,9 @@ class BatchAcks:
             send()
 
     def redelivery(self, bits: Bitmap) -> BatchAcks:
-        """Return a new ack state for messages that are retried in place, so that the previous
-        attempt can no longer settle them.
+        """Return a new ack state for messages that this receiver retries without requeuing them.
+
+        The previous attempt keeps the old state, and so can no longer settle these messages.
         """
         origin = msgspec.structs.replace(
             self.origin, redelivered=True, redeliveries=self.origin.redeliveries + 1
@@ -307,8 +322,9 @@ class BatchAcks:
         self._flusher.taken_away(self)
 
     def begin_transaction(self, bits: Bitmap) -> Bitmap:
-        """Note that an Inbox transaction begins for these messages. Return the unsettled ones, to
-        be passed to `end_transaction`.
+        """Note that an Inbox transaction begins for these messages, and return the unsettled ones.
+
+        The caller must pass the result to `end_transaction`.
         """
         with self._flusher.lock:
             bits &= self.open
@@ -316,8 +332,10 @@ class BatchAcks:
             return bits
 
     def end_transaction(self, bits: Bitmap) -> None:
-        """Note that the transaction has ended. Acks that were made inside it are sent if their
-        messages are `committed`, and undone otherwise.
+        """Note that the Inbox transaction of these messages has ended.
+
+        The application may have acked messages inside the transaction. Such an ack is sent if the
+        Inbox has recorded its message as done. Otherwise the message becomes unsettled again.
         """
         with self._flusher.lock:
             self.in_transaction &= ~bits
@@ -328,9 +346,7 @@ class BatchAcks:
                 self._flusher.transaction_ended(self)
 
     def forget(self, bits: Bitmap) -> None:
-        """Ack these messages as duplicates: another receiver that shares the Inbox has done
-        them.
-        """
+        """Ack these messages as duplicates, because the Inbox has already recorded them as done."""
         if not bits:
             return
         with self._flusher.lock:
@@ -339,9 +355,7 @@ class BatchAcks:
             self.ack(bits)
 
     def drop(self, bits: Bitmap) -> None:
-        """Stop tracking these messages. The application has not got them, and they will be
-        redelivered.
-        """
+        """Stop tracking messages that the application never got, and that will be redelivered."""
         with self._flusher.lock:
             self.open &= ~bits
             self._flusher.note(self)
@@ -371,11 +385,12 @@ class AckFlusher:
         on_settled: OnSettled | None = None,
         commit_later: Callable[[], None] | None = None,
     ) -> None:
-        """Create the flusher. `on_unflushed` is called when the first ack starts to wait for a
-        flush.
+        """Create the flusher. `memory` is the receiver's Inbox, if it has one.
 
-        `on_done` is called with the number of done messages that only wait for the Inbox's commit.
-        That happens whenever a batch is finished, and again with the remaining number before the
+        `on_unflushed` is called when the first ack starts to wait for a flush.
+
+        `on_done` is called with the number of acked messages that only wait for the Inbox's commit.
+        That happens when batches are finished, and again with the remaining number before the
         broker gets the acks.
 
         If `commit_later` is given, `flush` calls it instead of committing to the Inbox, and so
@@ -391,8 +406,8 @@ class AckFlusher:
         self._commit_later = commit_later
         self._on_unflushed = on_unflushed or (lambda: None)
         self._on_done = on_done or (lambda _: None)
-        # Without an Inbox there is no commit to share, so flush after each batch. The connection to
-        # the broker collects acks by itself.
+        # Acks are collected so that they can share one Inbox commit. Without an Inbox, flush after
+        # each batch, because the connection to the broker collects acks by itself.
         self._enough = 1 if memory is None else _FLUSHED_TOGETHER
         self._held: dict[int, BatchAcks] = {}
         self._by_batch: defaultdict[BatchKey, list[BatchAcks]] = defaultdict(list)
@@ -407,7 +422,7 @@ class AckFlusher:
 
     @property
     def held(self) -> list[BatchAcks]:
-        """Batches that are not settled and flushed, oldest first."""
+        """The batches that still have unsettled messages or unflushed acks, oldest first."""
         return list(self._held.values())
 
     def hold(self, settling: BatchAcks) -> None:
@@ -417,8 +432,10 @@ class AckFlusher:
             self._by_batch[_batch_of(settling.origin)].append(settling)
 
     def unacked(self, origin: DeliveryInfo) -> Bitmap:
-        """Return the messages of this batch that the receiver still holds from another delivery,
-        and that the Inbox doesn't know as done. Deliveries whose connection has ended don't count.
+        """Return the messages of this batch that are still in flight from another delivery.
+
+        These messages are unsettled, or their acks have not been flushed. Deliveries whose
+        connection has ended don't count.
         """
         bits = 0
         for settling in self._by_batch.get(_batch_of(origin), ()):
@@ -427,11 +444,11 @@ class AckFlusher:
         return bits
 
     def settle_twins(self, origin: DeliveryInfo, bits: Bitmap, delivery: DeliveryHolder) -> None:
-        """Requeue the second copies of messages that are still `unacked` in an earlier delivery.
+        """Requeue messages that have arrived again while their first delivery is still in flight.
 
-        The copies must not be acked: the broker may have taken the first delivery back, or the
-        first delivery may yet be rejected and purged. Once a message is done, the Inbox filters its
-        copies.
+        The second copies must not be acked: the broker may have taken the first delivery back, or
+        the first delivery may yet be rejected and purged. Once a message is done, the Inbox filters
+        out its copies.
         """
         if origin.receipts or self.retry_in_place is not None:
             # Count no attempt, or the copies would use up their attempts while the first delivery's
@@ -446,19 +463,17 @@ class AckFlusher:
         return any(each.acked & bits for each in self._by_batch.get(_batch_of(origin), ()))
 
     def holds_another(self, origin: DeliveryInfo) -> bool:
-        """Return whether the receiver holds a different batch to which the sender has given the
-        same id.
-        """
+        """Return whether a different batch with the same sender and id is in flight here."""
         held = self._by_batch.get(_batch_of(origin), ())
         return any(each.origin.digest != origin.digest for each in held)
 
     def duplicate(self, origin: DeliveryInfo, bits: Bitmap) -> None:
-        """Send a receipt for duplicates that the Inbox knows as done, and note their numbers."""
+        """Send a receipt for duplicates of done messages, and note their sequence numbers."""
         self.receipt(origin, bits, rejected=False)
         self.note_duplicate(origin, bits)
 
     def note_duplicate(self, origin: DeliveryInfo, bits: Bitmap) -> None:
-        """Tell the gap watch the stream numbers with which these duplicates have arrived."""
+        """Report these duplicates' sequence numbers as arrived, so they don't count as missing."""
         if origin.sighting is not None and self.numbers is not None:
             # A duplicate can have a new number if the sender's Outbox was restored from a backup.
             self.numbers.acked(origin, bits, stored=False)
@@ -499,8 +514,9 @@ class AckFlusher:
                 return
             if begins:
                 self._on_unflushed()
-            # Each report sums over all unflushed batches, so one for every small run would take
-            # quadratic time.
+            # Reporting the number of waiting acks means a sum over all unflushed batches. Doing
+            # that for each small part (run) of an Outbox's batch would take quadratic time, so
+            # report only after several such parts.
             is_due = share > 1 / _RUNS_AS_ONE or not len(self._unflushed) % _RUNS_AS_ONE
             if is_due and not settling.open:
                 self._report_done(sum(each.acked.bit_count() for each in self._unflushed.values()))
@@ -510,20 +526,24 @@ class AckFlusher:
     def _answer(self, settling: BatchAcks) -> None:
         """Send the receipts of committed messages now, without waiting for the flush of their acks.
 
-        An ack may wait behind other messages' calls. A receipt must not, because the sender may be
-        holding back the next message with the same key.
+        The flush may not come until other messages have been handled. That is too late for a
+        receipt, because the sender holds back the next message with the same ordering key until the
+        receipt arrives.
         """
         bits = settling.acked & settling.committed & ~settling.answered
         settling.answered |= bits
         self.receipt(settling.origin, bits, rejected=False)
 
     def _report_done(self, count: int) -> None:
-        if count != self._reported:  # skip repeats, since a report may wake another thread
+        if count != self._reported:  # report only changes: a report may wake another thread
             self._reported = count
             self._on_done(count)
 
     def taken_away(self, settling: BatchAcks) -> None:
-        """Update the flusher after `BatchAcks.take_away`, without writing to the Inbox."""
+        """Update the flusher after messages were requeued on the application's behalf.
+
+        Unlike `note`, this never writes to the Inbox, which a handler may be using.
+        """
         if settling.acked:
             self._unflushed[id(settling)] = settling
             self.flush_committed()
@@ -533,14 +553,16 @@ class AckFlusher:
                 self._let_go(settling)
 
     def transaction_ended(self, settling: BatchAcks) -> None:
-        """Send the acks of `settling` that have waited for a transaction, and may have missed a
-        `flush`.
+        """Send the acks that were held back while an Inbox transaction of this batch was open.
+
+        A `flush` during the transaction has skipped those acks.
         """
         if not settling.acked:
             self._unflushed.pop(id(settling), None)
         self.flush_committed()
         if self._commit_later is not None and self._unflushed:
-            # Other messages were acked while these acks waited, and so have started no flush timer.
+            # Only the first unflushed ack starts the flush timer. Acks that were made while the
+            # transaction's acks were held back have therefore started none, so start it now.
             self._on_unflushed()
 
     def flush(self) -> None:
@@ -587,7 +609,9 @@ class AckFlusher:
             if not settling.acked:
                 del self._unflushed[key]
             origin = settling.origin
-            if origin.receipts:  # the receipt goes first, so that the ack can wait for it
+            # Send the receipt first, because the ack of a message with an ordering key waits until
+            # the broker has confirmed that receipt.
+            if origin.receipts:
                 self.receipt(origin, bits & ~settling.answered, rejected=False)
             if type(run := settling.delivery) is RunDelivery:
                 carriers[run.whole] = carriers.get(run.whole, 0) | bits << run.start
@@ -597,7 +621,7 @@ class AckFlusher:
                 self.numbers.acked(origin, bits, stored=self.memory is not None)
             if not (settling.open or settling.acked):
                 self._let_go(settling)
-        for delivery, bits in carriers.items():  # one ack frame for all runs of a batch
+        for delivery, bits in carriers.items():  # one ack frame for each batch of the broker
             delivery.ack(bits)
         if not self._unflushed:
             self._finished = 0
@@ -607,7 +631,7 @@ class AckFlusher:
         try:
             if self._commit_later is None:
                 self.flush()
-            else:  # the owner has already waited for the last commit
+            else:  # the receiver has already waited for the last commit in the background
                 self._commit_later = lambda: None
                 self.flush_committed()
         finally:
@@ -622,11 +646,15 @@ def _batch_of(origin: DeliveryInfo) -> BatchKey:
 
 
 def sightings_of(settled: Iterable[tuple[DeliveryInfo, Bitmap]]) -> list[Sighting]:
-    """Return the sightings to store for these settled messages. Unwatched streams have none."""
+    """Return the records (`Sighting`s) of these settled messages' sequence numbers.
+
+    Messages get no record if their stream is not checked for missing numbers.
+    """
     found: list[tuple[Sighting, list[tuple[int, int]]]] = []
     for origin, bits in settled:
         if (sighting := origin.sighting) is not None and bits:
-            # The runs of one batch share one sighting.
+            # The parts into which one delivered batch was split have the same `Sighting`. Merge
+            # their numbers into one record.
             if not (found and found[-1][0] is sighting):
                 found.append((sighting, [*sighting.settled]))
             found[-1][1].extend(spans.of_bits(origin.first, bits if origin.first else 0))
@@ -634,7 +662,7 @@ def sightings_of(settled: Iterable[tuple[DeliveryInfo, Bitmap]]) -> list[Sightin
 
 
 class Carrier(msgspec.Struct, frozen=True):
-    """The sealed batch in which a run of messages arrived. The run has a batch id of its own."""
+    """The sealed batch that carried a run: a group of Outbox messages with its own batch id."""
 
     batch_id: bytes
     count: int
@@ -642,7 +670,7 @@ class Carrier(msgspec.Struct, frozen=True):
     start: int
     """The index of the run's first message in this batch."""
     again: bool
-    """See `Numbering.again`."""
+    """Whether the sender's Outbox has resent these messages."""
 
 
 class DeliveryInfo(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -669,12 +697,16 @@ class DeliveryInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     receiver: str = ""
     """The client or group under whose name the batch was opened. Empty if it is not signed."""
     receipts: str = ""
-    """See `Numbering.receipts`."""
+    """The part of the name of the sender's receipt queue that identifies its Outbox. Empty if the
+    sender wants no receipt.
+    """
     stream: bytes = b""
     first: int = 0
-    """The number of the batch's first message in `stream`, or 0 if the messages are not
-    numbered.
+    """The sequence number of the batch's first message in the sender's `stream`, or 0 if the
+    messages are not numbered.
     """
     carrier: Carrier | None = None
     sighting: Sighting | None = None
-    """What the batch shows of its stream, or None if the stream is not watched for gaps."""
+    """The data that the check for missing messages needs about this batch, or None if the batch's
+    stream of sequence numbers is not checked.
+    """

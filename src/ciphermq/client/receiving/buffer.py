@@ -1,4 +1,4 @@
-"""The opened messages of one receiver, until they are settled.
+"""Holds one receiver's decrypted messages until they are settled.
 
 The receive loop adds opened batches to the buffer in the application's thread, because only that
 thread may use the application's Inbox.
@@ -29,9 +29,9 @@ from ciphermq.errors import AlreadyDone, ReceiverFault, UsageError
 from ciphermq.protocol import bitmap
 
 _OPENED_TOGETHER: Final = 8
-"""How many batches are opened at a time for an Inbox that stores payloads, so that they share a
-commit. Without an Inbox, as many small batches are opened at a time, so that their acks share a
-write.
+"""How many batches are decrypted at a time for an Inbox that stores payloads, so that one commit
+stores them all. A receiver without an Inbox also opens this many at a time if they are small, so
+that their acks can be sent together.
 """
 _SMALL: Final = 64 * limits.KIB
 _LOOKED_UP_TOGETHER: Final = 64, 4 * limits.MIB
@@ -60,8 +60,8 @@ class ReceiveBuffer:
         `on_unflushed`, `answer` and `on_done` are passed to `AckFlusher`. `on_done` is left out if
         the Inbox stores payloads, because the broker then has its acks already.
 
-        With `on_commit_error`, an Inbox on another machine commits in the background, and only
-        `admit_async` and `close_async` wait for it.
+        If `on_commit_error` is given and the Inbox is on another machine, acks are committed in a
+        background task. Only `admit_async` and `close_async` wait for that task.
         """
         self._queue = queue
         given: object = inbox
@@ -78,7 +78,7 @@ class ReceiveBuffer:
             on_done = None
         self.gaps = gaps
         self.wanted = _wanted(inbox)
-        """How many batches to open at a time, and the bytes at which to stop."""
+        """The most batches to open at a time, and the total size at which to stop earlier."""
         remote = inbox if on_commit_error and isinstance(inbox, RemoteInbox) else None
         self._flusher = AckFlusher(
             inbox,
@@ -90,11 +90,9 @@ class ReceiveBuffer:
             commit_later=None if remote is None else self._commit_later,
         )
         self.lock = self._flusher.lock
-        """Where threads share a receiver, they must hold this lock around every call of the
-        buffer.
-        """
+        """Threads that share a receiver must hold this lock while they call the buffer."""
         self.unadmitted: list[UnsealedBatch] = []
-        """Batches that the Inbox has not admitted yet."""
+        """Opened batches that the Inbox has not checked for duplicates yet."""
         self._ready: deque[Batch] = deque()
         self._remaining: Iterator[Message] = iter(())
         self._put_back: list[Message] = []
@@ -111,7 +109,7 @@ class ReceiveBuffer:
             self.background.start()
 
     def retry_in_place(self, retry: RetryInPlace) -> None:
-        """Offer all of this receiver's requeues to `retry`."""
+        """Call `retry` before each requeue, so that it can retry the messages locally instead."""
         self._flusher.retry_in_place = retry
 
     def open_together(self, batches: int) -> None:
@@ -119,7 +117,7 @@ class ReceiveBuffer:
         self.wanted = max(self.wanted[0], batches), _LOOKED_UP_TOGETHER[1]
 
     def knows(self, arrival: UnsealedBatch) -> bool:
-        """Return whether the Inbox will deliver nothing of this batch."""
+        """Return whether the Inbox has all of this batch's messages as done, or refuses it."""
         return self.inbox is not None and self.inbox.knows(arrival)
 
     @property
@@ -178,22 +176,19 @@ class ReceiveBuffer:
             self._ready.appendleft(batch_of(some[0], bitmap.of(each.index for each in some)))
 
     def put_back(self, message: Message) -> None:
-        """Mark a message that was taken but never started, so that `requeue_unstarted`
-        requeues it.
-        """
+        """Note that a message was taken but not handled, so `requeue_unstarted` requeues it."""
         self._put_back.append(message)
 
     def requeue_put_back(self) -> None:
-        """Requeue only the messages that were put back. Any thread may call this."""
+        """Requeue only the messages that were passed to `put_back`. Any thread may call this."""
         for message in self._put_back:
             message.settling.take_away(message.bits, tried=False)
         self._put_back = []
 
     def requeue_unstarted(self, keeps: Callable[[DeliveryInfo], bool]) -> None:
-        """Requeue the messages that the application hasn't got, oldest first. Any thread may call
-        this.
+        """Requeue the messages that the application hasn't got yet, oldest first.
 
-        `keeps` returns whether a batch's unstarted messages are to stay in the buffer instead.
+        Batches for which `keeps` returns True stay in the buffer instead. Any thread may call this.
         """
         unstarted: defaultdict[BatchAcks, bitmap.Bitmap] = defaultdict(int)
         waiting: list[Message | Batch] = [*self._put_back]
@@ -212,8 +207,9 @@ class ReceiveBuffer:
         self.unadmitted = [each for each in self.unadmitted if keeps(each.origin)]
 
     def next_due(self) -> float | None:
-        """Return the seconds until a stored message or a check for gaps is due, or None if neither
-        is.
+        """Return the seconds until the receiver has timed work to do, or None if it has none.
+
+        That work is to redeliver a message that the Inbox stores, or to check for missing messages.
         """
         stored = None if self.inbox is None else self.inbox.next_due(self._queue)
         check = None if self.gaps is None else self.gaps.next_due()
@@ -222,7 +218,7 @@ class ReceiveBuffer:
     def admit(self, arrivals: Sequence[UnsealedBatch]) -> None:
         """Add opened batches, and let the Inbox filter out their duplicates.
 
-        Batches that an Inbox can't admit now are retried at the next call.
+        If the Inbox fails, the batches stay in `unadmitted`, and the next call tries them again.
         """
         arrivals = self.add(arrivals)
         if self.inbox is None:
@@ -241,14 +237,20 @@ class ReceiveBuffer:
         self.unadmitted = []
 
     async def admit_async(self, background: BackgroundCommits) -> None:
-        """Admit the added batches. If this is cancelled, they stay `unadmitted`."""
+        """Let the Inbox filter the duplicates out of the batches in `unadmitted`.
+
+        If this is cancelled, the batches stay in `unadmitted`.
+        """
         if self._may_repeat_acked():
             await background.wait()
         self._ready += await background.inbox.admit_async(self.unadmitted, self._flusher)
         self.unadmitted = []
 
     def add(self, arrivals: Sequence[UnsealedBatch]) -> list[UnsealedBatch]:
-        """Add opened batches to `unadmitted`, split into their runs, and return that list."""
+        """Add opened batches to `unadmitted`, which awaits deduplication, and return that list.
+
+        A batch in which an Outbox has packed messages with different batch ids is split first.
+        """
         for arrival in arrivals:
             if arrival.numbering is None:
                 self.unadmitted.append(arrival)
@@ -260,8 +262,8 @@ class ReceiveBuffer:
         """Return whether an opened batch may repeat an acked message that the Inbox has not
         recorded yet.
 
-        The `redelivered` flag is not enough: a duplicate lacks it if the broker has stored the
-        message twice, or is hostile.
+        Checking the `redelivered` flag is not enough. A duplicate lacks that flag if the broker has
+        stored the message twice, or if the broker is hostile.
         """
         return any(
             each.origin.redelivered or self._flusher.has_unflushed(each.origin, each.live)
@@ -321,8 +323,9 @@ class ReceiveBuffer:
         return self._flusher.unflushed
 
     def close(self, error: BaseException | None) -> None:
-        """Settle the current message and requeue the rest. `error` is what has ended the receiver,
-        or None.
+        """Settle the message that the application's loop is working on, and requeue the rest.
+
+        `error` is the exception that has ended the receiver, or None.
         """
         self._settle_current(error)
         self._flusher.release()
@@ -350,8 +353,9 @@ def _wanted(inbox: InboxBase | None) -> tuple[int, int]:
         return _OPENED_TOGETHER, _SMALL
     if isinstance(inbox, RemoteInbox):
         return _LOOKED_UP_TOGETHER
-    # An Inbox that stores no payloads can tell two deliveries of one batch apart only after the
-    # application has got the first. So it gets one batch at a time.
+    # Two opened batches may be deliveries of the same batch. An Inbox that stores no payloads can
+    # filter out the second as a duplicate only after the application has got the first. So such an
+    # Inbox gets one batch at a time.
     return (_OPENED_TOGETHER if inbox.store_payloads else 1), limits.PREFETCH_BYTES
 
 

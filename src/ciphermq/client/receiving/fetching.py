@@ -29,10 +29,11 @@ async def fetch(
     """Fetch and open the oldest messages of `queue`, in whole batches. Large payloads are written
     to `directory`.
 
-    Raises a `ReceiverFault` if this machine can't open the messages now, and requeues them.
+    If this machine can't open the messages now, they are requeued and a `ReceiverFault` is raised.
     """
     connection = await context.connection.wait_connected(context.timeouts.request)
-    # Check the clock before registering, so that the key record doesn't get a wrong date.
+    # Registering may sign a new key record with the current date. So first check this machine's
+    # clock against the broker's.
     connection.clock.check(now_ms())
     await context.be_registered()
     connection = await context.connection.wait_connected(context.timeouts.request)
@@ -53,7 +54,7 @@ async def fetch(
             arrivals += waiting.ready(lambda _: False)
             if waiting.waiting:
                 await waiting.fetch()
-    except BaseException:  # includes a cancellation while waiting for a token or the broker
+    except BaseException:  # also a cancellation while waiting for the broker or a hardware token
         for delivery in list(consumer.held.values()):
             delivery.requeue_later(delivery.live, delay=None, tried=False)
         raise
@@ -61,7 +62,7 @@ async def fetch(
 
 
 def messages_of(arrivals: Sequence[UnsealedBatch], answer: Answer) -> list[Message]:
-    """Return all messages of `arrivals`, whose replies `answer` sends.
+    """Return all messages of the fetched batches. `answer` is the function that sends replies.
 
     Each ack is sent at once, since no later call would flush it.
     """

@@ -1,6 +1,7 @@
 """Reports messages that the broker has confirmed to their sender, and that have not arrived.
 
-`seen_numbers` knows which message numbers are missing. Most of those messages are still on their
+A sender gives its messages sequence numbers, in a series called a *stream*. The module
+`seen_numbers` knows which of those numbers are missing. Most of those messages are still on their
 way: requeued, or with another worker. So a missing number is reported as a gap only after three
 steps, in this order:
 
@@ -39,8 +40,9 @@ from ciphermq.protocol import bitmap, ids, numbering, spans
 from ciphermq.protocol.bitmap import Bitmap
 
 GAP_TIMEOUT: Final = 3600.0  # limit
-"""How long a receiver waits for a missing message while its queue is never empty. Another worker
-may have the message among those that it has prefetched."""
+"""How long a receiver waits for a missing message before reporting it, if the queue never becomes
+empty. The message may be among those that another worker has prefetched.
+"""
 
 GAP_CHECK: Final = 1.0  # limit
 """How often a receiver of numbered messages looks for missing ones. While some stay missing, the
@@ -48,8 +50,9 @@ interval grows to five times this.
 """
 
 GAP_INEXACT_COUNTS: Final = 15.0  # limit
-"""How long a cluster's queue must look empty before a gap is reported: its counts are up to 5 s
-old, and a crashed server's messages return 5 s later."""
+"""How long a queue in a cluster must look empty before missing messages are reported. A cluster's
+message counts are up to 5 s old, and a crashed server's messages return 5 s later.
+"""
 
 _SLOWEST: Final = 5 * GAP_CHECK
 _LOOK_AGAIN: Final = 60.0
@@ -57,15 +60,17 @@ _CLOCK_NOISE_MS: Final = 1000
 """A sender's clock counts as ahead only if it leads by more than this."""
 _LOGGED_RANGES: Final = 8
 _SNAPSHOTS: Final = 16
-"""How many snapshots of the missing numbers are taken per timeout. A report is late by at most the
-time between two snapshots.
+"""How many times during one `gap_timeout` the receiver notes which sequence numbers are missing. A
+number's timeout starts at the first such snapshot that has it, so a report can be late by the time
+between two snapshots.
 """
 
 T = TypeVar("T")
 
 Steps = Generator[Coroutine[Any, Any, Any], Any, T]
 """A generator that yields coroutines to run in the client's event loop, and is sent their results.
-The generator itself runs in the application's thread, to which a SQLite Inbox belongs.
+The generator itself runs in the application's thread, because only that thread may use a SQLite
+Inbox.
 """
 
 _log = get_logger("client")
@@ -90,7 +95,7 @@ class MessageGap(msgspec.Struct, frozen=True):
 
 
 class GapOptions(NamedTuple):
-    """The arguments of `Client.receiver` about gaps."""
+    """The arguments of `Client.receiver` that control how missing messages are reported."""
 
     whole_stream: bool | None = None
     on_gap: Callable[[MessageGap], object] | None = None
@@ -103,7 +108,7 @@ class GapOptions(NamedTuple):
         on_gap: Callable[[MessageGap], object] | None,
         timeout: Seconds,
     ) -> GapOptions:
-        """Check the arguments. Raises `UsageError` for one that would silently hide gaps."""
+        """Check the arguments. Raises `UsageError` for a value that would silently hide gaps."""
         if whole_stream is not None and not isinstance(whole_stream, bool):
             raise UsageError(f"whole_stream is True, False or None, not {whole_stream!r}")
         if on_gap is not None and not _is_plain_function(on_gap):
@@ -123,10 +128,11 @@ def _is_plain_function(given: object) -> bool:
 
 
 def _begins_stream(arrival: UnsealedBatch, first: int) -> bool:
-    """Return whether the batch begins its stream and is new; see `Sighting.in_order`.
+    """Return whether the batch has its stream's number 1, and seems not to have been delivered.
 
-    Only the stream's first batch qualifies. With a later batch, consumers may have acked its
-    successors before the broker's restart, or the batch may be a redriven dead letter.
+    If so, no earlier consumer can have taken messages of this stream. A later batch doesn't prove
+    that: consumers may have acked its successors before the broker's restart, or the batch may be a
+    redriven dead letter.
     """
     origin = arrival.origin
     # After a restart the broker marks every batch as redelivered. So a complete batch without
@@ -136,7 +142,10 @@ def _begins_stream(arrival: UnsealedBatch, first: int) -> bool:
 
 
 class GapWatch:
-    """Watches the streams of one receiver's queue (an `acks.NumberListener`)."""
+    """Detects and reports the sequence numbers that never arrive in one receiver's queue.
+
+    It implements `acks.NumberListener`.
+    """
 
     def __init__(
         self,
@@ -147,7 +156,7 @@ class GapWatch:
     ) -> None:
         """Create the watch. `wake` is called, from any thread, when `next_due` has changed."""
         self.missing = 0
-        """How many messages were reported in gaps."""
+        """How many messages have been reported as missing."""
         self.background: BackgroundCommits | None = None
         """Writes to the Inbox in the background, if this thread must not wait for the write."""
         self._counts = counts
@@ -158,27 +167,28 @@ class GapWatch:
         self._strict = options.whole_stream is True
         self._off = options.whole_stream is False or self._queue.startswith(ids.DEAD_PREFIX)
         if ids.group_owner(self._queue) and not (self._strict or isinstance(inbox, RemoteInbox)):
-            # Other members of the group take messages too, even while this receiver isn't running.
+            # This is a group's queue, so other members take messages from it too, even while this
+            # receiver isn't running. Their messages would look missing here.
             self._off = True
         self._wake = wake
         self.reviewed = False
-        """Whether a check has read the stored state of the streams, or created it if there was
-        none.
+        """Whether a check for gaps has loaded the record of the sequence numbers seen so far, or
+        has created that record.
         """
         self._began_ms = clock.now_ms() if self._strict and inbox is not None else 0
-        """The time to store as the start of watching, unless an earlier receiver has stored one. 0
-        means that no time is stored.
+        """The time from which this receiver expects to get every message. It is stored in the Inbox
+        unless an earlier receiver has stored such a time. 0 means that nothing is stored.
         """
         self._stored_switches: int | None = None
         self._reader = 0
         self._streams = SeenStreams()
-        """The state of the streams, for a receiver without an Inbox."""
+        """The sequence numbers seen so far, if there is no Inbox to store them."""
         self._unsaved: list[Sighting] = []
         self._due: float | None = None
         self._pause = GAP_CHECK
         self._snapshots: list[tuple[float, Missing]] = []
-        """Pairs of an earlier value of `_waited` and the numbers that were missing then, oldest
-        first.
+        """Which sequence numbers were missing at earlier checks, oldest first. Each entry has the
+        value of `_waited`, the clock for the timeout, at that check.
         """
         self._waited = 0.0
         self._empty_since: float | None = None
@@ -186,15 +196,17 @@ class GapWatch:
         self._look_at = clock.source.monotonic() + _LOOK_AGAIN
         if inbox is not None and not self._off:
             # Schedule a check, since an earlier receiver may have left missing numbers in the
-            # Inbox. With `whole_stream=True` the check runs at once, because it stores the start of
-            # watching.
+            # Inbox. With `whole_stream=True` the check runs at once, because it stores the time
+            # from which every message is expected.
             self._due = clock.source.monotonic() + (0 if self._strict else GAP_CHECK)
 
     # --- numbers ------------------------------------------------------------------------------
 
     def sighted(self, arrival: UnsealedBatch) -> UnsealedBatch:
-        """Return a batch, not yet split into runs, with a `Sighting` added if its stream is
-        watched.
+        """Return the batch with a `Sighting` attached, which records its sequence numbers.
+
+        The batch is returned unchanged if its stream is not checked for gaps. Call this before the
+        batch is split by `runs.split`.
         """
         given, origin = arrival.numbering, arrival.origin
         if given is None or origin.sender is None or not self._watches(origin):
@@ -202,8 +214,9 @@ class GapWatch:
         own = [(run.first, run.first + run.count) for run in given.runs if run.first]
         self._reader = self._reader or 1 + chance.ids.getrandbits(62)
         counts = self._counts
-        # The sender's clock may be ahead, so we take the earliest of three times. But the broker's
-        # time may be a lie, so the result is at most `CLOCK_SKEW` before the sender's.
+        # Estimate when the batch was sealed. The sender's clock may be ahead, so take the earliest
+        # of the sender's, the broker's and our own time. But the broker may lie, so go back at most
+        # `CLOCK_SKEW` from the sender's time.
         sealed_ms = min(origin.created_ms, origin.published_ms - counts.skew_ms, clock.now_ms())
         sealed_ms = max(sealed_ms, origin.created_ms - limits.CLOCK_SKEW * 1000)
         first = min(own)[0] if own and not given.again else 0
@@ -225,22 +238,27 @@ class GapWatch:
         if given.again:
             skipped = (spans.of_bits(run.first, run.skip) for run in given.runs if run.first)
             settled = spans.of(span for some in skipped for span in some)
-            # The skipped numbers are also stored with the batch's other messages, because a worker
-            # that shares the Inbox may look for gaps as soon as those messages are acked.
+            # A resent batch may have placeholders, which are acked without being delivered. Store
+            # their numbers together with the batch's other messages too, because a worker that
+            # shares the Inbox may look for gaps as soon as those messages are acked.
             sighting = msgspec.structs.replace(sighting, settled=settled)
             self._note([sighting])
         return arrival._replace(origin=msgspec.structs.replace(origin, sighting=sighting))
 
     def _stream_began_ms(self, origin: DeliveryInfo, stream: bytes, sealed_ms: int) -> int:
-        """See `Sighting.began_ms`."""
+        """Return the earliest time at which the stream can have begun.
+
+        Return 0 if the batch came through an exchange.
+        """
         if origin.exchange:
             return 0  # the queue may have been bound after the stream began
         said_ms, counts = numbering.began_ms(stream), self._counts
         lead_ms = max(said_ms, origin.created_ms) - sealed_ms
         if lead_ms > _CLOCK_NOISE_MS and (counts.consumed_ms or not counts.untouched):
-            # The sender's clock is ahead, and by more than we measure, since the batch took time to
-            # reach the broker. So assume the largest lead: a stream that an earlier consumer has
-            # read must not seem to have begun after this receiver.
+            # The sender's clock is ahead, and by more than `lead_ms`, since the batch took time to
+            # reach the broker. So assume the largest allowed lead. Otherwise the stream could seem
+            # to have begun after this receiver started, and the messages that an earlier consumer
+            # took would be reported as missing.
             lead_ms = max(lead_ms, limits.CLOCK_SKEW * 1000)
         return said_ms - lead_ms
 
@@ -248,16 +266,17 @@ class GapWatch:
         if self._off or not (self._strict or self._inbox is not None or self._counts.sees_others):
             return False
         if origin.exchange:
-            # A queue misses messages by design while it is not bound, so an exchange's streams are
-            # watched only with `whole_stream=True`.
+            # A queue doesn't get an exchange's messages while it is not bound to that exchange, so
+            # gaps are normal. They are reported only with `whole_stream=True`.
             return self._strict
         return (origin.routing_key or origin.receiver) == self._queue
 
     def delivering(self, origin: DeliveryInfo, bits: Bitmap) -> None:
-        """Note that the application gets these messages.
+        """Note that these messages are being delivered to the application.
 
-        On their last attempt they count as arrived at once, because the broker makes them dead
-        letters if the application crashes or times out.
+        Normally a message counts as arrived once it is settled. On its last delivery attempt it
+        counts at once, because the broker makes it a dead letter if the application crashes or
+        times out, and it would then seem to be missing.
         """
         last = origin.max_tries is not None and origin.redeliveries + 1 >= origin.max_tries
         if last and not self._strict and origin.sighting is not None:
@@ -277,7 +296,8 @@ class GapWatch:
             self.background.store(sightings, send)
             return
         if block and self._inbox is not None:
-            # If a transaction is open or the Inbox fails, the next check stores the sightings.
+            # If a transaction is open or the Inbox fails, the next check for gaps stores these
+            # sequence numbers instead.
             with suppress(InboxError, UsageError):
                 self._inbox.finish((), sightings)
         send()
@@ -297,8 +317,9 @@ class GapWatch:
     @property
     def needs_last_check(self) -> bool:
         """Whether a receiver that closes should call `check`."""
-        # A delivery changes the queue's switch count even if it schedules no check. Unless we store
-        # the new count, the next receiver would attribute that delivery to another consumer.
+        # The broker counts each time that the queue delivers to a different consumer (`switches`).
+        # Our first delivery raises that count, even if it schedules no check. Unless we store the
+        # new count, the next receiver would conclude that another consumer has taken messages.
         return self._due is not None or self._stored_switches not in (None, self._counts.switches)
 
     def check(self, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
@@ -340,9 +361,9 @@ class GapWatch:
             self._report(lost)
 
     def _find(self, lost: Missing) -> Steps[bool]:
-        """Add the gaps to `lost`, and return whether other numbers are missing."""
-        # Only a consumer learns who else has used the queue. Until ours has started, we just store
-        # the sightings and check again later.
+        """Add the lost messages' numbers to `lost`, and return whether to check again later."""
+        # The broker reports whether others have used the queue only when our consumer starts. Until
+        # then, just store the sequence numbers that we have seen, and check again later.
         if not (self._counts.since_ms or self._strict):
             yield from self._review(SeenStreams.missing)
             return True
@@ -352,8 +373,9 @@ class GapWatch:
         if not missing:
             self._pause = GAP_CHECK
             if self._reader and not self._strict and clock.source.monotonic() >= self._look_at:
-                # Look for other consumers even while nothing is missing. Otherwise one that was
-                # active long ago would be noticed only at the next gap, and would excuse that gap.
+                # Look for other consumers even while nothing is missing. Otherwise a consumer that
+                # was active long ago would be noticed only at the next gap. It would be assumed to
+                # have taken the missing messages, and the gap would not be reported.
                 self._look_at = clock.source.monotonic() + _LOOK_AGAIN
                 if self._counts.sees_others:
                     yield self._counts.look()
@@ -372,30 +394,34 @@ class GapWatch:
         return True
 
     def _missing(self, streams: SeenStreams) -> Missing:
-        # Store the start of watching now, not only with the first message. Otherwise, after a
-        # restore of a backup from before that message, the lost messages would be attributed to an
-        # earlier consumer.
+        # Store the time from which every message is expected now, not only with the first message.
+        # Otherwise a backup from before that message would lack the time. After a restore of that
+        # backup, an earlier consumer would be assumed to have taken the lost messages.
         streams.since_ms = streams.since_ms or self._began_ms
         if streams.contested and not self.reviewed:
-            # An earlier receiver noticed other consumers. They have probably gone on taking
-            # messages since that receiver stopped.
+            # An earlier receiver of this Inbox noticed other consumers of the queue. They have
+            # probably gone on taking messages since that receiver stopped, so expect only messages
+            # sent from now on.
             self._restarts(streams)
         if not self._strict and not isinstance(self._inbox, RemoteInbox | None):
             self._compare_switches(streams)
         return streams.missing()
 
     def _compare_switches(self, streams: SeenStreams) -> None:
-        """Detect whether another consumer had deliveries between the Inbox's last receiver and this
-        one.
+        """Detect whether another consumer took messages since this Inbox's last receiver stopped.
+
+        The broker counts a *switch* each time that the queue delivers to a different consumer. This
+        method compares that count with the count that the last receiver stored.
         """
         counts = self._counts
         if streams.shared(self._reader, counts.since_ms):
-            streams.switches = None  # workers that share the Inbox cause switches themselves
+            streams.switches = None  # workers that share the Inbox raise the count themselves
             return
         left = streams.switches
         if not self.reviewed and left is not None and counts.switches_before > left:
-            # The switch count has grown. That is not certain proof of another consumer: the
-            # deliveries may have gone to a receiver of this Inbox that was killed at once.
+            # The queue has delivered to a different consumer since the last receiver stopped. That
+            # may not have been an outsider: it may have been a receiver of this Inbox that was
+            # killed before it stored the count.
             streams.restart(clock.now_ms(), certain=False)
         streams.switches = counts.switches
         # Until a numbered message has arrived, the Inbox stores nothing about the queue.
@@ -413,12 +439,13 @@ class GapWatch:
     def _overdue(self, look: QueueLook, missing: Missing) -> Missing:
         """Return the missing numbers that can't be expected any more."""
         now = clock.source.monotonic()
-        # By default, time without a connection doesn't count towards the timeout, nor does time in
-        # which the application blocks. So each check adds a limited amount.
+        # By default, the timeout must not count time without a connection, or time in which the
+        # application blocks. No checks run then, so limit the time that one check adds.
         passed, timeout = now - self._checked_at, self.timeout
         self._waited += passed if self._strict else min(passed, 2 * _SLOWEST)
         self._checked_at = now
-        # Each number has its own deadline: a message that arrives late must not delay the others.
+        # Note what is missing now, so that each number has its own timeout. Otherwise one message
+        # that arrives late would delay the report of the others.
         if self._waited - self._snapshots[-1][0] >= timeout / _SNAPSHOTS:
             self._snapshots.append((self._waited, missing))
         if look.empty and self._counts.exact:
@@ -445,8 +472,10 @@ class GapWatch:
             _log.info("missing messages may have expired", queue=self._queue, messages=count)
 
     def _restarts(self, streams: SeenStreams) -> bool:
-        """Restart watching because other consumers have had deliveries, and return True. Return
-        False instead if they share the Inbox, or with `whole_stream=True`.
+        """Expect only messages sent from now on, because other consumers have taken some.
+
+        Return True. Do nothing and return False if those consumers share this Inbox, or with
+        `whole_stream=True`.
         """
         shared = isinstance(self._inbox, RemoteInbox)
         if self._strict or shared or streams.shared(self._reader, self._counts.since_ms):

@@ -1,5 +1,6 @@
-"""The Inbox logic that all databases share: what is a duplicate, and which messages a transaction
-completes.
+"""The Inbox logic that SQLite and PostgreSQL share.
+
+This module decides which messages are duplicates, and which messages a transaction marks as done.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 
 STORE_PRUNE: Final = 3600.0  # limit
-"""How often an Inbox deletes ids that are older than any message can be."""
+"""How often an Inbox with `remember` deletes the records of messages that were done long ago."""
 
 SHORT_DIGEST: Final = 8
 """How many bytes of a done batch's digest are stored. A few are enough, because they only tell a
@@ -47,8 +48,9 @@ _TOO_OLD_REMEDY: Final = (
 )
 
 _NAMED_IN_REMEDY: Final = 40
-"""The most message ids in the logged command, since the log truncates a longer text. The sender
-resends the batch's other messages.
+"""The most message ids to put into the `ciphermq outbox cancel` command that the log suggests,
+since the log truncates a longer text. The sender resends the batch's other messages, which are then
+logged in turn.
 """
 
 T = TypeVar("T")
@@ -76,15 +78,17 @@ class InboxBase(ABC):
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
         """Internal: filter opened batches: ack and count the duplicates, and return the rest.
 
-        A batch that reuses another's id, or that may have been forgotten, becomes a dead letter.
-        Returns the batches to deliver to the application. Raises `InboxError`.
+        A batch becomes a dead letter if it reuses another batch's id, or if it is so old that the
+        Inbox may have deleted its record. Returns the batches to deliver to the application. Raises
+        `InboxError`.
         """
 
     @abstractmethod
     def knows(self, arrival: UnsealedBatch) -> bool:
         """Internal: check a batch before its large payload is fetched.
 
-        Returns whether `admit` would deliver nothing of it.
+        Returns True if all of its messages are done or the Inbox refuses it, so that the payload is
+        not needed.
         """
 
     @abstractmethod
@@ -101,22 +105,24 @@ class InboxBase(ABC):
     ) -> None:
         """Internal: commit in one transaction that messages are done.
 
-        `done`: the ack state of each batch, with its done messages. `sightings`: numbers of
-        messages that were settled otherwise. Raises `InboxError`.
+        `done`: the ack state of each batch, with its done messages. `sightings`: the sequence
+        numbers of further messages, such as nacked ones, to store in the same transaction. Raises
+        `InboxError`.
         """
 
     @abstractmethod
     def review(
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
     ) -> T:
-        """Internal: bring a queue's streams up to date, and read or change them.
+        """Internal: update and examine the record of which sequence numbers a queue has delivered.
 
-        `sightings`: numbers of settled messages that are not stored yet. `change`: called with the
-        streams, perhaps more than once. Returns what `change` has returned. Raises `InboxError`.
+        `sightings`: the numbers of settled messages that are not stored yet. `change`: a function
+        that reads or changes the updated record, and may be called more than once. Returns what
+        `change` has returned. Raises `InboxError`.
         """
 
     def next_due(self, queue: str) -> float | None:
-        """Internal: look up when a stored batch is to be delivered again.
+        """Internal: look up when the next batch whose payloads the Inbox stores is due for a retry.
 
         Returns the seconds until then, or None if no batch waits.
         """
@@ -127,7 +133,7 @@ class InboxBase(ABC):
         return nullcontext()
 
     def take(self, queue: str, teller: AckFlusher) -> Batch | None:
-        """Internal: take the next stored batch that is due.
+        """Internal: take the next batch that is due for delivery, if the Inbox stores payloads.
 
         Returns the batch, or None if none is due.
         """
@@ -143,8 +149,11 @@ class InboxBase(ABC):
         self._trusts_entries = True
 
     def _needs_lookup(self, origin: DeliveryInfo) -> bool:
-        """Return whether `admit` must ask the database. For a batch of several messages, one lookup
-        is cheaper than finding each duplicate in its own transaction.
+        """Return whether `admit` must look the batch up in the database to find duplicates.
+
+        After `trust_entries`, it can leave that to the message's own transaction. But for a batch
+        of several messages, one lookup is cheaper than finding each duplicate in its own
+        transaction.
         """
         return not (self._trusts_entries and origin.count == 1 and is_first_delivery(origin))
 
@@ -154,8 +163,9 @@ class InboxBase(ABC):
         """Settle a batch's duplicates, and return a list with a `Batch` of its new messages, if
         any.
 
-        `busy` has the messages that were unacked in another delivery when the Inbox was asked. They
-        may have been done since.
+        `known` is the result of looking the batch up in the Inbox. `busy` has the messages that
+        were in flight from another delivery during that lookup. They may have been completed since,
+        so they are requeued instead of delivered.
         """
         origin, delivery = arrival.origin, arrival.delivery
         # The Inbox's tables know a batch only once one of its messages is done. So we also look for
@@ -167,7 +177,7 @@ class InboxBase(ABC):
             return []
         if done := arrival.live & known:
             self.duplicates += done.bit_count()
-            teller.duplicate(origin, done)  # the receipt goes first, so the ack can wait for it
+            teller.duplicate(origin, done)  # send the receipt first: the ack may wait for it
             delivery.ack(done)
         fresh = arrival.live & ~known
         # A message can be in flight twice: the broker has redelivered it too early or is hostile,
@@ -197,18 +207,19 @@ class TransactionWork:
         """The messages and batches, in the order of `asked`."""
         self.asked = [(each.settling.origin, each.bits) for each in work]
         self.fresh: list[tuple[DeliveryInfo, Bitmap]] = []
-        """The messages that the transaction completes."""
+        """The messages that were not done before, and that the transaction marks as done."""
         self._repeated: list[tuple[Message | Batch, Bitmap]] = []
-        """The messages that were done before, if they are why the application's block doesn't
-        run.
+        """The messages that turned out to be done already, if the application's `with` block was
+        skipped because of them.
         """
         self._begun: list[Bitmap] = []
         self.has_committed = False
 
     def leave_out(self, done: Sequence[Bitmap]) -> None:
-        """Remove the done messages from each batch. `done` has one bitmap for each item of `asked`.
+        """Exclude the messages that are already done from this transaction.
 
-        Raises `AlreadyDone` or `PartlyDone` if the block must not run.
+        `done` has one bitmap for each item of `asked`. Raises `AlreadyDone` or `PartlyDone` if the
+        application's `with` block must not run.
         """
         batches = {origin.batch_id for origin, bits in self.asked if bits}
         if done and not any(done) and len(batches) == len(done):  # the usual case
@@ -221,8 +232,9 @@ class TransactionWork:
                 f"{', '.join(map(str, self.items))}: another receiver that shares this Inbox has "
                 "completed it"
             )
-        # A `Batch` can drop its done messages, but the application's block would still process a
-        # done `Message`.
+        # Done messages can be removed from a `Batch` before the application's block reads it. That
+        # is impossible for a `Message` that the application holds itself, so the block would handle
+        # it twice.
         if any(bits and isinstance(each, Message) for each, bits in known) or self._has_twins():
             self._repeated = known
             raise PartlyDone(
@@ -248,18 +260,19 @@ class TransactionWork:
 
     @contextmanager
     def confirming(self) -> Iterator[list[tuple[DeliveryInfo, Bitmap]]]:
-        """Yield the already done messages that have kept the transaction from running.
+        """Yield the duplicates because of which the application's transaction was skipped.
 
-        The block must make their Inbox entries durable. They are acked only if it ends without an
-        error.
+        The caller's `with` block must make sure that their Inbox entries are durable. The
+        duplicates are acked only if that block ends without an error.
         """
         repeated, self._repeated = self._repeated, []
         yield [(each.settling.origin, bits) for each, bits in repeated if bits]
         self._repeated = repeated
 
     def _has_twins(self) -> bool:
-        """Return whether the work has a `Message` from two deliveries, as after a lost
-        connection.
+        """Return whether a `Message` is in this transaction twice, from two different deliveries.
+
+        That can happen when the broker redelivers the message after a lost connection.
         """
         deliveries: defaultdict[BatchKey, dict[BatchAcks, Bitmap]] = defaultdict(dict)
         for each in self.items:
@@ -274,8 +287,9 @@ class TransactionWork:
         )
 
     def before_commit(self) -> None:
-        """Raise `WaitTimeout` if a handler has timed out. This is the last step inside the
-        transaction, so the error rolls it back.
+        """Raise `WaitTimeout` if the handler of one of these messages has timed out.
+
+        This is the last step inside the transaction, so the error rolls the transaction back.
         """
         for each in self.items:
             if each.settling.timed_out & each.bits:
@@ -285,17 +299,17 @@ class TransactionWork:
                 )
 
     def committed(self) -> None:
-        """Note that the commit has happened, even if a hook of the application raises
-        afterwards.
-        """
+        """Note that the transaction has committed, in case an after-commit hook raises next."""
         self.has_committed = True
 
     def __enter__(self) -> None:
         self._begun = [each.settling.begin_transaction(each.bits) for each in self.items]
 
     def __exit__(self, kind: object, *_: object) -> None:
-        """Ack the messages that were left out as done. The application acks the others, and those
-        acks need no further commit.
+        """Update the messages' ack state after the transaction, and ack the duplicates.
+
+        The application acks the other messages. After a commit, those acks need no further write to
+        the Inbox.
         """
         committed = self.has_committed = kind is None or self.has_committed
         if committed:
@@ -314,12 +328,12 @@ class TransactionWork:
 
 
 def queue_of(origin: DeliveryInfo) -> str:
-    """Return the queue under which the Inbox records the batch's messages, and which their receipt
-    names.
+    """Return the queue under which the Inbox records the batch, and which its receipt names.
 
-    For a direct route this is the signed queue, even if the message came through a retry queue, and
-    whatever the broker says about a dead letter. A message from an exchange is done once for each
-    queue that delivers it.
+    If the batch was sent directly to a queue, this is the queue that the sender has signed. That
+    holds even if the message came through a retry queue, and whatever the broker says about a dead
+    letter. If the batch came through an exchange, this is the queue that delivered it, so each
+    queue handles the message once.
     """
     signed = "" if origin.exchange else origin.routing_key or origin.receiver
     return signed.removeprefix(ids.DEAD_PREFIX) or _delivering_queue(origin)
@@ -330,11 +344,11 @@ def _delivering_queue(origin: DeliveryInfo) -> str:
 
 
 def retry_queue_of(origin: DeliveryInfo) -> str | None:
-    """Return the queue that has delivered a direct message, or None if the message was sent to that
-    queue.
+    """Return the delivering queue if the batch was sent to a different queue, or else None.
 
-    Releases up to 2.0.0b2 know the message by this queue. They may share the Inbox, so the message
-    gets a second entry under it.
+    This happens when a message comes through a retry queue. Releases up to 2.0.0b2 record the
+    message under the delivering queue. They may share the Inbox, so the message gets a second entry
+    under that queue.
     """
     if origin.queue == (origin.routing_key or origin.receiver):
         return None
@@ -343,32 +357,33 @@ def retry_queue_of(origin: DeliveryInfo) -> str | None:
 
 
 def is_first_delivery(origin: DeliveryInfo) -> bool:
-    """Return whether the batch shows no sign of an earlier delivery. This is a hint, not a
-    proof.
-    """
+    """Return whether the batch shows no sign of an earlier delivery. This is only a hint."""
     sent_again = origin.carrier is not None and origin.carrier.again
     return not (origin.redelivered or sent_again or retry_queue_of(origin))
 
 
 def has_named_queue(origin: DeliveryInfo) -> bool:
-    """Return whether the batch was sent to one queue by name, so that no other queue is meant to
-    get messages with its ids.
+    """Return whether the batch was sent to one queue by name.
+
+    If so, no other queue is meant to get messages with the same ids.
     """
     return bool(origin.routing_key) and not origin.exchange
 
 
 def done_elsewhere(origin: DeliveryInfo, entries: Mapping[str, Bitmap]) -> Bitmap:
-    """Return the messages that a release up to 2.0.0b2 has recorded as done under a retry queue.
+    """Return the batch's messages that are recorded as done under a different queue's name.
 
-    `entries` has the batch's done messages by queue.
+    Releases up to 2.0.0b2 record a message that came through a retry queue under that retry queue.
+    `entries` maps each queue to the batch's done messages there.
     """
     own, retry, others = queue_of(origin), retry_queue_of(origin), 0
     for queue, bits in entries.items():
         if queue not in (own, retry):
             others |= bits
     retried = entries.get(retry, 0) if retry else 0
-    # Copies for several inbox queues have the same ids. If another inbox queue has an entry, the
-    # retry queue's entry may be the second entry of that copy, and so doesn't count for this one.
+    # A message for several receivers has the same id in each of their inbox queues. If another
+    # inbox queue has an entry, the retry queue's entry may belong to that queue's copy of the
+    # message. It then doesn't show that our copy is done.
     return retried | others if has_named_queue(origin) else retried & ~others
 
 
@@ -401,8 +416,10 @@ def reused_id(origin: DeliveryInfo) -> DuplicateConflict:
 
 
 def too_old(origin: DeliveryInfo, before_ms: int, place: str) -> BatchTooOld | None:
-    """Return the error for an unknown batch that is so old that the Inbox at `place` may have
-    forgotten it, or None.
+    """Return `BatchTooOld` if the batch was made before `before_ms`, or else None.
+
+    The Inbox may have deleted its records of such batches, and so can't tell whether this one is
+    new. `place` names the Inbox in the error's text.
     """
     if origin.sender is None or (made := made_ms(origin.batch_id)) >= before_ms:
         return None
@@ -423,8 +440,9 @@ def refuse(arrival: UnsealedBatch, error: BatchError) -> None:
 
 
 def refusal(origin: DeliveryInfo, bits: Bitmap, error: BatchError) -> Settlement:
-    """Log that messages are refused, and return their settlement. They get no receipt, because
-    their ids may be those of done messages.
+    """Log that the Inbox refuses these messages, and return the settlement that rejects them.
+
+    The sender gets no "rejected" receipt, because messages with the same ids may have been done.
     """
     advice: dict[str, Any] = {}
     if isinstance(error, BatchTooOld) and origin.receipts:

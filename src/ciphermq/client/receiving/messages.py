@@ -102,8 +102,8 @@ class Message:
     def id(self) -> str:
         """A UUID that is the same at every delivery, and that `Client.trace` takes.
 
-        The sender chose it, and another client can choose the same. As a deduplication key, use it
-        together with `sender`.
+        The sender chose the id, and another client could choose the same id. As a deduplication
+        key, use it together with `sender`.
         """
         return ids.message_id(self.origin.batch_id, self.index)
 
@@ -114,9 +114,7 @@ class Message:
 
     @property
     def stream(self) -> str | None:
-        """The id of the sender's stream that `number` refers to, or None if the message has no
-        number.
-        """
+        """The id of the sender's series of message numbers, or None if `number` is None."""
         return self.origin.stream.hex() if self.origin.first else None
 
     @property
@@ -184,7 +182,8 @@ class Message:
 
         In a handler of a `Service`, `payload` is any value that `Service.send` takes. The reply is
         held until the commit, or until the handler's own `reject` is stored, and is dropped after a
-        failure. The result is the id that it will have, and an error in sending it is only logged.
+        failure. There, this method returns the id that the reply will have, and an error in sending
+        the reply is only logged.
 
         Args:
             payload: Bytes, another buffer, or text, which is sent as UTF-8.
@@ -223,12 +222,12 @@ class Message:
 
     @property
     def settling(self) -> BatchAcks:
-        """Internal: the ack state that it shares with the rest of its batch."""
+        """Internal: the ack state that the message shares with the rest of its batch."""
         return self._settling
 
     @property
     def bits(self) -> Bitmap:
-        """Internal: its bit in its batch's bitmaps."""
+        """Internal: a bitmap of the batch's messages in which only this message's bit is set."""
         return 1 << self.index
 
     @property
@@ -295,9 +294,10 @@ class Message:
 
 
 def identity_of(message: Message) -> Hashable:
-    """Return what all deliveries of a message have in common."""
+    """Return a key that identifies the message, and is the same for each of its deliveries."""
     origin = message.origin
-    # Senders choose ids, so the id alone is not enough: one message could be acked for another.
+    # Senders choose the ids, so two different messages can have the same id. With the id alone as
+    # the key, one of them could be acked in place of the other.
     return origin.sender, origin.batch_id, origin.digest, message.index
 
 
@@ -308,14 +308,14 @@ def redelivery_of(message: Message) -> Message:
 
 
 def batch_of(message: Message, bits: Bitmap) -> Batch:
-    """Return a `Batch` of the messages `bits`, out of the batch that `message` came in."""
+    """Return the batch that `message` came in, reduced to the messages in the bitmap `bits`."""
     batch = Batch(message._messages, message.origin, message.settling)  # noqa: SLF001
     batch.narrow(bits)
     return batch
 
 
 def memory_of(message: Message) -> tuple[int, int]:
-    """See `Messages.memory`."""
+    """Return the `id` and the size of the batch's buffer, which the message keeps alive."""
     return message._messages.memory  # noqa: SLF001
 
 
@@ -446,8 +446,6 @@ class Batch(Sequence[Message]):
 
 
 def joined_payloads(batch: Batch) -> bytes | memoryview:
-    """Return a batch's payloads concatenated. For a whole batch, this needs no loop over
-    messages.
-    """
+    """Return a batch's payloads concatenated, without a loop if no message is left out."""
     messages = batch._messages  # noqa: SLF001
     return messages.joined_payloads() if len(batch) == len(messages) else b"".join(batch.payloads)

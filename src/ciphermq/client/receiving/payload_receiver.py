@@ -1,8 +1,9 @@
 """Fetches large payloads before the application sees their messages.
 
 Opened batches pass through `ArrivalQueue` in order. A message that contains its own payload passes
-at once. For a manifest, the chunks are read from the broker, several at a time. Each chunk is
-verified like any batch, and must have the message's sender, the payload's id and the next number.
+at once. A large payload is stored in chunks, and its message is only a *manifest* that describes
+them. Those chunks are read from the broker, several at a time. Each chunk is verified like any
+batch, and must have the message's sender, the payload's id and the next number.
 
 When the connection ends, the message is redelivered, and fetching resumes where it stopped. If a
 payload doesn't match its manifest, the message becomes a dead letter.
@@ -67,8 +68,10 @@ class ArrivalQueue:
         max_payload: int,
         directory: Path,
     ) -> None:
-        """Create the queue. `source` is the batches' subscription, or None for a fetch. Payloads
-        larger than `max_payload` go to files in `directory`.
+        """Create the queue. Payloads larger than `max_payload` go to files in `directory`.
+
+        `source` is the subscription that the batches come from, or None if they come from a single
+        `fetch` request.
         """
         self._unsealer = unsealer
         self._source = source
@@ -92,8 +95,9 @@ class ArrivalQueue:
 
     @property
     def waiting(self) -> bool:
-        """Whether batches are queued. After `ready`, this means that the first one needs
-        `fetch`.
+        """Whether batches are queued here.
+
+        If this is true after `ready`, the first batch has a large payload that `fetch` must get.
         """
         return bool(self._arrived)
 
@@ -129,10 +133,10 @@ class ArrivalQueue:
                 in_background(assembly.forget, self._directory, sender, manifest.id)
 
     async def fetch(self) -> None:
-        """Fetch the payload of the first batch. After a cancellation, the next call resumes the
-        fetch.
+        """Fetch the large payload of the first queued batch.
 
-        Returns early when the receiver is stopped.
+        After a cancellation, the next call resumes the fetch. Returns early when the receiver is
+        stopped.
         """
         arrival = self._arrived[0]
         delivery = arrival.delivery
@@ -204,7 +208,7 @@ class ArrivalQueue:
         self._fetched = None
 
     def drop(self) -> None:
-        """Close the current payload. Its file, if any, stays so that a later fetch can resume."""
+        """Stop fetching the current payload. Its file is kept, so that a later fetch can resume."""
         if self._kept is not None:
             self._kept[1].close()
             self._kept = None
@@ -238,8 +242,8 @@ class ArrivalQueue:
                 raise PayloadIncomplete(
                     f"the payload of {manifest.size} bytes has another hash than its sender says"
                 )
-            # The resumed file no longer contains what an earlier process wrote, so fetch from the
-            # start.
+            # The hash is wrong, but this fetch has resumed a file that an earlier process wrote.
+            # That file may have been damaged, so fetch the payload again from the start.
             await in_thread(parts.restart)
         self._kept = None
         messages = FetchedPayload(arrival.messages, manifest.size, content)
@@ -339,9 +343,7 @@ class ArrivalQueue:
 
 
 class FileDelivery:
-    """The `DeliveryHolder` of a message whose payload is in a file. The file is deleted when the
-    message is acked or rejected.
-    """
+    """Settles a message whose payload is in a file, and deletes that file on an ack or reject."""
 
     __slots__ = ("_delivery", "_parts")
 
@@ -383,7 +385,7 @@ class FileDelivery:
 
 
 def is_chunked(arrival: UnsealedBatch) -> bool:
-    """Return whether the batch is a manifest, or a chunk of a payload."""
+    """Return whether the batch belongs to a large payload, as its manifest or as a chunk."""
     messages = arrival.messages
     if len(messages) != 1 or arrival.origin.sender is None:
         return False

@@ -1,6 +1,6 @@
-"""Returns receipts to the senders that ask for them.
+"""Sends receipts, which say that messages are done or rejected, to senders that ask for them.
 
-A receipt that fails for a temporary reason is retried, but none is stored. A sender that gets no
+A receipt that fails for a temporary reason is retried, but only from memory. A sender that gets no
 receipt sends the message again, and the duplicate gets another receipt.
 """
 
@@ -46,22 +46,27 @@ RECEIPT_LINGER: Final = 0.05  # limit
 signatures and a commit at the sender. Under steady traffic it waits five times as long."""
 
 MAX_OWED_RANGES: Final = 100_000  # limit
-"""How many ranges of message ids a client keeps for receipts that wait for a retry. A range is one
-`add`, or a part of one `add_many`. Above this limit the client drops the oldest.
+"""How many ranges of message ids a client keeps in memory for receipts that it could not send yet.
+A range covers the messages of one `Outbox.add`, or a part of one `add_many`. Above this limit the
+client drops the oldest receipts.
 """
 
 _LEAST_WEIGHT: Final = 32
-"""A receipt counts as at least this many ranges, because it may have a task of its own."""
+"""A receipt that waits for a retry counts as at least this many ranges towards `MAX_OWED_RANGES`,
+because it may have a task of its own, which takes memory too.
+"""
 
 _TEMPORARY: Final = (*TEMPORARY, TransportError, InternalError, ReceiverFault, KeyServiceFailed)
 
 _MOST_LINGERS: Final = 5
 
 _LINGER_PER_KEY: Final = 0.002
-"""The pause after a receipt, in seconds for each message with a key in it beyond the first.
+"""Seconds to pause after sending a receipt, for each message with an ordering key in that receipt
+except the first.
 
-A receipt for a message with a key is sent at once, because the key's next message waits for it.
-With many busy keys, such receipts would cost more than the messages without this pause.
+The receipt for a message with an ordering key is normally sent at once, because the sender holds
+back that key's next message. With many active keys, so many receipts would cost more than the
+messages themselves. The pause lets one receipt cover more messages.
 """
 
 _WARNING_INTERVAL: Final = 60.0
@@ -70,12 +75,12 @@ _log = get_logger("client")
 
 
 class ReceiptAddress(NamedTuple):
-    """What all messages of one receipt have in common."""
+    """Where a receipt goes, and which receiver and queue it speaks for."""
 
     sender: str
     token: str
-    """Tells the sender's Outboxes apart. It is not a whole queue name, so a sender can direct
-    receipts only to its own queues.
+    """Identifies which of the sender's Outboxes gets the receipt. This is only a part of the
+    receipt queue's name, so that a sender can direct receipts only to its own queues.
     """
     receiver: str
     queue: str
@@ -98,16 +103,16 @@ class _Owed:
     """Completed when the first attempt to send these receipts has ended."""
     sent_at: float = 0.0
     bits: dict[tuple[bytes, bool], Bitmap] = field(default_factory=dict)
-    """The messages, by their base id and by whether they are done."""
+    """The messages to report, by their batch id and by whether they are done or rejected."""
     reached_ms: int = 0
     notes: int = 0
     """How many times messages were added. `_linger` waits while this grows."""
     keys: int = 0
-    """How many of the added groups of messages have a key, whose next message waits for this
-    receipt.
+    """How many times messages with an ordering key were added. The sender holds back each such
+    key's next message until this receipt arrives.
     """
     awaited: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when the first message with a key is added, which ends the linger."""
+    """Set when a message with an ordering key is added, which ends the wait for more messages."""
 
     def receipts(self) -> list[_Unsent]:
         ranges = [
@@ -130,8 +135,8 @@ class ReceiptSender:
         self._lock = threading.Lock()
         self._owed: dict[ReceiptAddress, _Owed] = {}
         self._tasks: dict[ReceiptAddress, asyncio.Task[None]] = {}
-        """A sending task for each address, so that one sender's full queue delays no other
-        sender.
+        """One task for each destination of receipts, so that one sender's full receipt queue
+        doesn't delay the receipts for other senders.
         """
         self._sending: dict[ReceiptAddress, _Owed] = {}
         self._retained = 0
@@ -159,8 +164,10 @@ class ReceiptSender:
                 self._loop.call_soon_threadsafe(self._start, address)
 
     def ack_gate(self, arrival: UnsealedBatch) -> AckGate | None:
-        """Return a function that gives the receipt for which this batch's acks must wait, or None
-        if no message of the batch has a key.
+        """Return a function that gives the pending receipt for which this batch's acks must wait.
+
+        Only acks of messages with an ordering key wait. So return None if the batch has no such
+        message.
         """
         origin = arrival.origin
         runs = arrival.numbering.runs if arrival.numbering else ()
@@ -169,14 +176,15 @@ class ReceiptSender:
         return None
 
     def _last_keyed(self, address: ReceiptAddress) -> asyncio.Future[None] | None:
-        """Return a future for the newest pending receipt that covers a message with a key, or None
-        if the ack need not wait.
+        """Return a future for the newest unconfirmed receipt of a message with an ordering key.
+
+        An ack waits for that future. Return None if the ack need not wait.
         """
         sending = self._sending.get(address)
         if sending is not None:
             is_late = self._loop.time() - sending.sent_at > deliveries.RECEIPT_ACK_WAIT
             if is_late or sending.answered.done():
-                return None  # an outage of receipts must not hold up every ack
+                return None  # when receipts are failing or slow, acks must not all wait for them
         pending = (self._owed.get(address), sending)
         return next((each.answered for each in pending if each and each.keys), None)
 
@@ -235,8 +243,10 @@ class ReceiptSender:
     async def _retry(self, address: ReceiptAddress, unsent: deque[_Unsent]) -> None:
         """Send receipts after a temporary failure, oldest first.
 
-        The receipts are not merged, because each needs its own `reached_ms`. After a `resend`, the
-        sender uses that time to tell whether a receipt is from before the receiver's restore.
+        The receipts are not merged, because each needs its own `reached_ms`. That is the time at
+        which the newest batch in the receipt was sealed. If the receiver's database is restored and
+        the sender runs `resend`, the sender uses that time to recognise receipts from before the
+        restore.
         """
         backoff = Backoff()
         self._retained += sum(each.weight for each in unsent)

@@ -3,9 +3,10 @@
 A message passes three stages. The `Subscription` opens its batch, the `ArrivalQueue` fetches a
 large payload, and the `ReceiveBuffer` asks the Inbox and holds the message until it is settled.
 
-A driver takes messages from the buffer, and calls `next_step` when the buffer is empty. That method
-never waits for the network. It returns such work as a coroutine, which the async receiver and
-Kombu's consumer await, and which the blocking receiver runs in the client's thread.
+A *driver* (the async receiver, the blocking receiver or Kombu's consumer) takes messages from the
+buffer, and calls `next_step` when the buffer is empty. That method never waits for the network. It
+returns such work as a coroutine, which the async receiver and Kombu's consumer await, and which the
+blocking receiver runs in the client's thread.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ lock, whose holder may be waiting for the event loop or for a database.
 """
 
 _CLOSE_LINGER: Final = 0.05
-"""Seconds that a stopped receiver waits for `close`, which requeues everything with one request."""
+"""Seconds that a stopped receiver waits before it requeues its messages one batch at a time. If
+`close` follows within that time, it requeues them all with a single request.
+"""
 
 
 class ReceiveLoop:
@@ -49,7 +52,7 @@ class ReceiveLoop:
         screen: Callable[[Batches], Batches] = list,
         wrap: Callable[[Batches], Batches] = list,
     ) -> None:
-        """Make the loop of one driver.
+        """Create the loop. Its driver is the async or blocking receiver, or Kombu's consumer.
 
         Args:
             timeout: The receiver's timeout, from which the driver computes its deadlines.
@@ -62,21 +65,25 @@ class ReceiveLoop:
         self.idle = False
         """Whether the application is waiting for a message, and none is available."""
         self.suspended = False
-        """Whether to take no messages for now. A driver's thread may set this before it calls
-        `requeue_unstarted`.
+        """Whether the receiver is paused, so that it takes no messages. The receiver's own thread
+        may set this before it calls `requeue_unstarted`.
         """
         self.full = False
-        """Whether the scheduler has no capacity for more messages, so that no delivery is
-        opened.
+        """Whether the scheduler of handler calls has no capacity for more messages. While this is
+        true, no further delivery is opened.
         """
         self.timeout_held = False
-        """See `hold_timeout`."""
+        """Whether the receiver's `timeout` is stopped, because handlers still have work."""
         self._known: Batches = []
-        """The manifests among the last opened batches that a remote Inbox knows as done."""
+        """Those of the last opened batches whose large payload need not be fetched, because a
+        remote Inbox has them as done or refuses them.
+        """
         self.skips_payload: Callable[[UnsealedBatch], bool] = (
             buffer.knows if buffer.background is None else self._known.__contains__
         )
-        """Returns whether a large payload is not needed, so that only its manifest is delivered."""
+        """Returns whether a batch's large payload is not needed. The batch is then passed on
+        without fetching that payload.
+        """
         self._arrivals = arrivals
         self._timeout = timeout
         self._check_gaps = check_gaps
@@ -84,13 +91,14 @@ class ReceiveLoop:
         self._wrap = wrap
         self._earliest_deadline = 0.0
         self._moving = False
-        """Whether a running step holds batches that have left one stage and not reached the
-        next.
+        """Whether a running coroutine holds batches that have left one stage (`source`,
+        `_arrivals`, `buffer`) and not reached the next. A requeue must wait, or it would miss them.
         """
         self._requeuing: asyncio.Task[None] | None = None
         self._owes_credit = False
-        """Whether to resume the feed once the transient requests kept during a pause have
-        started.
+        """Whether asking the broker for more deliveries is postponed after a pause. The receiver
+        keeps transient requests (which the broker has not stored) during a pause, and starts those
+        first.
         """
 
     @property
@@ -99,10 +107,10 @@ class ReceiveLoop:
         return self.suspended or self.source.stopping
 
     def next_step(self, deadline: float | None, longest_wait: float | None = None) -> Step | None:
-        """Decide how to fill the buffer. The driver runs the returned step, if any, and then checks
-        the buffer again.
+        """Decide how to fill the buffer, and return a coroutine if that needs a wait.
 
-        A step raises `WaitTimeout` at the `deadline`, and returns after `longest_wait` seconds.
+        The caller runs the coroutine, if any, and then checks the buffer again. The coroutine
+        raises `WaitTimeout` at the `deadline`, and returns after `longest_wait` seconds.
         """
         buffer, arrivals = self.buffer, self._arrivals
         if self.suspended or self.full:
@@ -132,7 +140,7 @@ class ReceiveLoop:
         return self._receive(True, longest_wait if due is None else due, deadline)
 
     def hold_timeout(self, held: bool) -> None:
-        """Stop the receiver's timeout while the scheduler has work, and restart it afterwards."""
+        """Stop the receiver's `timeout` while handlers have work (`held`), and restart it after."""
         if self._timeout is not None and held != self.timeout_held:
             self._earliest_deadline = clock.source.monotonic() + self._timeout
             self.timeout_held = held
@@ -187,8 +195,9 @@ class ReceiveLoop:
     def requeue_unstarted(self) -> asyncio.Task[None]:
         """Stop deliveries until `resume`, and requeue all messages that the application hasn't got.
 
-        Transient requests are kept unless the receiver stops, since the broker would drop them.
-        Returns the task that does the work. Further calls return the same task until `resume`.
+        The broker doesn't store transient requests, and would drop them on a requeue. So they are
+        kept here, unless the receiver stops. Returns the task that does the work. Further calls
+        return the same task until `resume`.
         """
         if self._requeuing is None:
             self._requeuing = self.source.loop.create_task(
@@ -233,8 +242,9 @@ class ReceiveLoop:
         if not self.source.stopping:
             self._earliest_deadline = clock.source.monotonic() + (self._timeout or 0)
             self.suspended, self._requeuing = False, None
-            # If transient requests were kept, give no credit yet. Otherwise each pause would add a
-            # whole prefetch to the kept requests.
+            # If requests that the broker doesn't store were kept during the pause, don't ask for
+            # more deliveries yet. Otherwise each pause would let another whole prefetch of them
+            # pile up here.
             self._owes_credit = bool(self.source.feed.transient_batches())
             if not self._owes_credit:
                 self.source.feed.resume()

@@ -1,6 +1,7 @@
 """The async `Receiver`: waits for deliveries, and passes their messages to the application.
 
-It performs the steps that `receive_loop` chooses, and the handler calls that `scheduler` chooses.
+The modules `receive_loop` and `calls.scheduler` decide what to do next and which handler to call.
+This module only carries out their decisions.
 """
 
 from __future__ import annotations
@@ -45,8 +46,9 @@ class Receiver:
     `Client.receiver` and `Client.subscribe` make a receiver. Use it with `async with`, and loop
     over it with `async for`.
 
-    Asking a loop for the next message acks the current one. Nothing else does, since an iterator
-    can't see how the loop's body ended. When the block is left with the current message unsettled:
+    Asking a loop for the next message acks the current one. Leaving the loop doesn't ack it, since
+    an iterator can't see how the loop's body ended. When the block is left with the current message
+    unsettled:
 
     - by a cancellation, an interrupt or a `ReceiverFault`, the message is released;
     - by another exception, `break` or `return`, it is nacked.
@@ -117,8 +119,8 @@ class Receiver:
     # --- one by one -------------------------------------------------------------------------
 
     def __aiter__(self) -> Self:
-        # The application may have left an earlier loop, and we can't know why. So nack that loop's
-        # message.
+        # The application may have left an earlier `async for` loop by `break` or by an exception.
+        # We can't know whether it finished that loop's last message, so nack the message.
         self._buffer.nack_current()
         return self
 
@@ -227,12 +229,13 @@ class Receiver:
                 order.
             key: A plain function that returns a message's key, such as its account. Messages of one
                 key are handled one after another, in the queue's order. A failing message is
-                retried in place, and holds up only its key. If this function raises, the message
-                becomes a dead letter. The receiver must be `exclusive`.
-            handler_timeout: How long a call may take. Until then, the receiver keeps renewing the
-                message. After that the handler is cancelled, the message is nacked, and its Inbox
-                transaction doesn't commit. With None, the queue's ack timeout applies, and a
-                handler that outlasts it is logged.
+                retried by this receiver without being requeued, and holds up only its key. If this
+                function raises, the message becomes a dead letter. The receiver must be
+                `exclusive`.
+            handler_timeout: How long a call may take. Until then, the receiver keeps extending the
+                message's ack timeout at the broker. After that the handler is cancelled, the
+                message is nacked, and its Inbox transaction doesn't commit. With None, the queue's
+                ack timeout applies, and a handler that outlasts it is logged.
 
         Raises:
             WaitTimeout: Nothing arrived within the receiver's `timeout`.
@@ -325,10 +328,10 @@ class Receiver:
     # --- state ------------------------------------------------------------------------------------
 
     def skip_payloads(self, unwanted: Callable[[UnsealedBatch], bool]) -> None:
-        """Internal: deliver only the manifest of some large payloads. The receiver must have no
-        Inbox.
+        """Internal: deliver some messages without fetching their large payloads.
 
-        `unwanted`: returns whether a batch's payload is not to be fetched.
+        `unwanted`: returns whether a batch's payload is not to be fetched. The receiver must have
+        no Inbox.
         """
         self._steps.skips_payload = unwanted
 
@@ -336,8 +339,8 @@ class Receiver:
         """Tell the broker that this receiver still works on its unacked messages.
 
         The broker redelivers them after the queue's `ack_timeout_ms`, by default five minutes.
-        Asking for the next message renews them too, so call this only during a single message that
-        takes longer.
+        Asking for the next message restarts that timeout too, so call this only while handling a
+        single message that takes longer.
         """
         self._source.renew()
 
@@ -358,12 +361,12 @@ class Receiver:
 
     @property
     def has_checked_for_gaps(self) -> bool:
-        """Internal: whether the receiver has read its streams from the Inbox at least once."""
+        """Internal: whether the receiver has checked for missing messages at least once."""
         return self._gaps.reviewed
 
     @property
     def missing(self) -> int:
-        """The number of messages that this receiver has reported in gaps."""
+        """The number of messages that this receiver has reported as missing (see `MessageGap`)."""
         return self._gaps.missing
 
     @property
@@ -378,8 +381,10 @@ class Receiver:
         self._source.start()
 
     def _renew_in_time(self) -> None:
-        """Renew unacked messages if that is due, since the caller of `next` may ack much later. In
-        a loop, each ack renews them.
+        """Extend the ack timeout of the unacked messages, if that is due.
+
+        A caller of `next` may ack much later. An `async for` loop doesn't need this, because each
+        of its acks extends the timeout.
         """
         self._affinity.check()
         self._source.renew_in_time()
@@ -415,9 +420,7 @@ class Receiver:
         self._timer = self._loop.call_later(delay, self._flush_acks)
 
     def _flush_acks(self) -> None:
-        """Flush the acks outside of a request for a message. An error is raised at the next
-        request.
-        """
+        """Flush the acks. An error is raised when the application next waits for a message."""
         self._flush_at = math.inf
         try:
             self._buffer.flush_acks()

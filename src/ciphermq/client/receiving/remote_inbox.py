@@ -22,10 +22,9 @@ class RemoteInbox(InboxBase):
 
     @abstractmethod
     def is_outage(self, error: BaseException, message_id: str = "") -> bool:
-        """Internal: ask the database whether its outage explains a handler's error. This call
-        blocks.
+        """Internal: probe the database, to find out whether an outage caused a handler's error.
 
-        Returns true if the message is not at fault.
+        Returns True if so, which means that the message is not at fault. This call blocks.
         """
 
     @abstractmethod
@@ -42,8 +41,8 @@ class RemoteInbox(InboxBase):
     async def knows_async(self, arrival: UnsealedBatch) -> bool:
         """Internal: do what `knows` does.
 
-        Returns whether `admit` would deliver nothing of it. Raises `InboxError`. Cancellation:
-        changes nothing.
+        Returns True if all of the batch's messages are done or the Inbox refuses it. Raises
+        `InboxError`. Cancellation: changes nothing.
         """
 
     @abstractmethod
@@ -52,9 +51,9 @@ class RemoteInbox(InboxBase):
     ) -> None:
         """Internal: do what `finish` does.
 
-        `done`: the ack state of each batch, with its done messages. `sightings`: numbers of
-        messages that were settled otherwise. Raises `InboxError`. Cancellation: the transaction may
-        still be committed.
+        `done`: the ack state of each batch, with its done messages. `sightings`: the sequence
+        numbers of further messages, such as nacked ones. Raises `InboxError`. Cancellation: the
+        transaction may still be committed.
         """
 
     @abstractmethod
@@ -63,20 +62,21 @@ class RemoteInbox(InboxBase):
     ) -> T:
         """Internal: do what `review` does.
 
-        `sightings`: numbers of settled messages that are not stored yet. `change`: called with the
-        streams, in another thread. Returns what `change` has returned. Raises `InboxError`.
-        Cancellation: the transaction may still be committed.
+        `sightings`: the sequence numbers of settled messages that are not stored yet. `change`:
+        called in another thread with the queue's record of sequence numbers. Returns what `change`
+        has returned. Raises `InboxError`. Cancellation: the transaction may still be committed.
         """
 
 
 class BackgroundCommits:
-    """Commits a receiver's acks in a task, since `Message.ack` can't be awaited."""
+    """Commits a receiver's acks to a remote Inbox in a task, since `Message.ack` is not async."""
 
     def __init__(
         self, inbox: RemoteInbox, flusher: AckFlusher, on_error: Callable[[Exception], None]
     ) -> None:
-        """Create the committer. `on_error` gets the error of a failed commit, whose acks then stay
-        in `flusher`.
+        """Create the committer.
+
+        If a commit fails, `on_error` is called with the error, and the acks stay in `flusher`.
         """
         self.inbox = inbox
         self._flusher = flusher
@@ -91,7 +91,7 @@ class BackgroundCommits:
             self._task = asyncio.get_running_loop().create_task(self._run(), name="ciphermq inbox")
 
     def store(self, sightings: list[Sighting], then: Callable[[], None]) -> None:
-        """Store `sightings`, and call `then` afterwards, even if that fails."""
+        """Store these sequence numbers in the Inbox, and then call `then`, even if that fails."""
         self._stores.append((sightings, then))
         self.start()
 

@@ -1,7 +1,9 @@
-"""An opened batch, and its split into the runs of messages that an Outbox has put together.
+"""Defines an opened batch, and splits a batch from an Outbox into runs.
 
-Each run then looks like a batch of its own, with the id that its messages got when the Outbox
-stored them. So an Inbox recognises a message whichever batch carries it.
+An Outbox gives messages their ids when it stores them, and may later pack many such groups of
+messages into one batch. Each group with consecutive ids is a *run*. After the split, each run looks
+like a batch of its own, with the id from the Outbox. So an Inbox recognises a message whichever
+batch carries it.
 """
 
 from __future__ import annotations
@@ -18,19 +20,23 @@ from ciphermq.protocol.numbering import Numbering
 
 
 class UnsealedBatch(NamedTuple):
-    """A batch that was opened and not delivered yet."""
+    """A batch that has been verified and decrypted, but not yet delivered to the application."""
 
     messages: Messages
     origin: DeliveryInfo
     live: Bitmap
     delivery: DeliveryHolder
     numbering: Numbering | None = None
-    """The batch's numbers and runs, or None if it has none or is itself a run from a split."""
+    """The sequence numbers and ids that the sender gave the messages. None if it gave none, or if
+    this batch is a result of `split`.
+    """
 
 
 def split(arrival: UnsealedBatch) -> list[UnsealedBatch]:
-    """Return the batch's runs that have messages to deliver, and ack the messages that are only
-    placeholders.
+    """Split a batch from an Outbox into one batch for each run of consecutive message ids.
+
+    Runs with no message to deliver are left out. Messages that the sender has marked as mere
+    placeholders are acked here.
     """
     numbering, whole = arrival.numbering, arrival.origin
     if numbering is None or not (numbering.runs[0].batch_id or numbering.again):
@@ -43,8 +49,8 @@ def split(arrival: UnsealedBatch) -> list[UnsealedBatch]:
                 whole,
                 batch_id=run.batch_id or whole.batch_id,
                 count=run.count,
-                # The digest is just the count. With a hash of the messages, whoever reads the Inbox
-                # could test guesses of their content.
+                # The Inbox stores this digest. Use just the message count, because a hash of the
+                # messages would let anyone who reads the Inbox test guesses of their content.
                 digest=run.count.to_bytes(8, "big") if run.batch_id else whole.digest,
                 first=run.first,
                 carrier=Carrier(whole.batch_id, whole.count, whole.digest, start, numbering.again),

@@ -1,14 +1,15 @@
-"""Tracks which numbers of a queue's streams were settled, and which are missing. This module uses
-no clock and no I/O.
+"""Tracks which messages' sequence numbers have been settled, and which are missing.
+
+A sender numbers its messages in a series called a *stream*. This module uses no clock and no I/O.
 
 A receiver makes a `Sighting` when it settles numbered messages. An Inbox commits the sighting
 together with the messages' effect, in a separate row, so workers never wait for each other. From
-time to time a receiver folds these rows into the queue's `SeenStreams`.
+time to time a receiver merges these rows into the queue's `SeenStreams`.
 
-A number is missing if the sender has vouched that it was in the queue, and no receiver has settled
-it. Only numbers from the stream's `start` on count, since earlier ones may have gone to earlier
-consumers. With `whole_stream=True`, the start is no later than the lowest number that the receiver
-has seen.
+A number is missing if its message is known to have reached the queue, and no receiver has settled
+it. Senders say in each batch which earlier numbers the broker has confirmed. Only numbers from the
+stream's `start` on count, since earlier ones may have gone to earlier consumers. With
+`whole_stream=True`, the start is no later than the lowest number that the receiver has seen.
 
 Add new fields only at the end of these structs. An older release that shares the Inbox then ignores
 them.
@@ -28,8 +29,9 @@ from ciphermq.protocol import spans
 from ciphermq.protocol.spans import Spans
 
 WATCHED_STREAMS: Final = 4096  # limit
-"""How many streams of one queue are watched for gaps, at about 80 bytes each. Above this limit, the
-stream that has been quiet for longest is forgotten.
+"""How many streams (senders' series of message numbers) are checked for missing messages in one
+queue, at about 80 bytes each. Above this limit, the stream that has been quiet for longest is
+forgotten.
 """
 
 WATCHED_RANGES: Final = 512  # limit
@@ -40,11 +42,14 @@ oldest and the newest are kept.
 _READERS: Final = 4
 
 Missing = dict[tuple[str, bytes], Spans]
-"""Numbers by sender and stream."""
+"""Ranges of missing sequence numbers, by the sender's client id and the stream's id."""
 
 
 class Sighting(msgspec.Struct, frozen=True, array_like=True):
-    """What one delivered batch shows of its stream. Times are by the receiver's clock."""
+    """What one delivered batch reveals about its stream, the sender's series of message numbers.
+
+    Times are by the receiver's clock.
+    """
 
     queue: str
     sender: str
@@ -54,7 +59,9 @@ class Sighting(msgspec.Struct, frozen=True, array_like=True):
     sender, and the batch's own.
     """
     first: int
-    """The batch's lowest number, or 0 if watching can't start with this batch."""
+    """The batch's lowest sequence number. It is 0 if the batch is resent or has no numbers, so that
+    checking for gaps can't start there.
+    """
     sealed_ms: int
     """The earliest time at which the batch can have been sealed."""
     began_ms: int
@@ -62,11 +69,13 @@ class Sighting(msgspec.Struct, frozen=True, array_like=True):
     the stream may have gone to this queue.
     """
     in_order: bool
-    """Whether the batch begins its stream, and nothing shows that an earlier consumer had it."""
+    """Whether the batch has the stream's number 1, and nothing shows that an earlier consumer had
+    it.
+    """
     untouched: bool
     """Whether the queue had delivered nothing when the receiver started."""
     reader: int
-    """A random id of the receiver that made this sighting."""
+    """A random id of the receiver that got this batch."""
     reader_ms: int
     """When the receiver started."""
     at_ms: int
@@ -77,18 +86,21 @@ class Sighting(msgspec.Struct, frozen=True, array_like=True):
 
 class _SeenStream(msgspec.Struct, array_like=True):
     start: int = 0
-    """The first number that is watched, or 0 if watching has not started."""
+    """The first sequence number that must arrive, or 0 if none is expected yet."""
     seen: Spans = ()
     unseen: Spans = ()
-    """Numbers that the sender has vouched for, and that no receiver has settled."""
+    """Numbers that are known to have reached the queue, and that no receiver has settled."""
     at_ms: int = 0
     skipped: Spans = ()
-    """Numbers that count as seen only because they are before `start`."""
+    """Numbers that were never settled here, but count as seen because they are below `start`."""
     skipped_vouched: Spans = ()
 
     def start_by(self, number: int) -> None:
-        """Watch from `number` on, unless watching starts earlier. A broker chooses the order of
-        deliveries, so the lowest number need not be the first to arrive."""
+        """Expect every sequence number from `number` on, unless `start` is already lower.
+
+        The broker chooses the order of deliveries, so a lower number may arrive after `start` was
+        set.
+        """
         if not self.start:
             self.skipped = spans.without(spans.of([(1, number)]), self.seen)
             self.skipped_vouched = self.unseen
@@ -106,8 +118,8 @@ class _SeenStream(msgspec.Struct, array_like=True):
         seen = spans.of((*self.seen, *settled, (0, self.start)))
         unseen = spans.without(spans.union(self.unseen, vouched), seen)
         if len(seen) > WATCHED_RANGES or len(unseen) > WATCHED_RANGES:
-            # Too many ranges, so drop the middle ones. They count as seen, because our own limit
-            # must not cause a false alarm.
+            # There are too many ranges to store, so drop the middle ones. Their numbers count as
+            # seen, because our own limit must not cause a false report of lost messages.
             half = WATCHED_RANGES // 2
             dropped = unseen[half:-half]
             unseen = spans.without(unseen, dropped)
@@ -117,29 +129,36 @@ class _SeenStream(msgspec.Struct, array_like=True):
 
 
 class SeenStreams(msgspec.Struct, array_like=True):
-    """The streams of one queue, as one receiver or all receivers of one Inbox have seen them."""
+    """The sequence numbers that have arrived from one queue, for each sender's stream.
+
+    It covers a single receiver, or all receivers that share an Inbox.
+    """
 
     since_ms: int = 0
-    """Messages sealed after this time can only have come to these receivers. 0 if not known yet."""
+    """No other consumer has taken messages that were sealed after this time, so all of those must
+    arrive here. 0 if the time is not known yet.
+    """
     backlog: bool = False
-    """Whether the messages that waited in the queue at `since_ms` also came only to these
-    receivers.
+    """Whether the messages that already waited in the queue at `since_ms` must all arrive here too,
+    because the queue had delivered nothing before.
     """
     contested: bool = False
     """Whether other consumers have taken messages from the queue."""
     readers: dict[int, int] = {}
-    """When each of the latest receivers last had a batch, by its `Sighting.reader`."""
+    """For each of the most recent receivers, by its random id, when it last got a batch."""
     streams: dict[tuple[str, bytes], _SeenStream] = {}
     """The streams by sender and id. The one that has been quiet for longest comes first."""
     switches: int | None = None
-    """The queue's count of consumer switches as the last receiver left it, or None if that receiver
-    was not alone or the count is unknown.
+    """The broker's count of how often the queue has changed to a different consumer, as the last
+    receiver left it. None if that receiver was not alone, or if the count is unknown.
     """
     evicted_ms: int = 0
-    """A batch sealed up to this time may belong to a stream that was evicted."""
+    """A batch sealed up to this time may belong to a stream that was dropped from `streams` to stay
+    within `WATCHED_STREAMS`.
+    """
 
     def fold(self, sightings: Iterable[Sighting]) -> None:
-        """Add sightings. Adding one again changes nothing."""
+        """Merge in the sequence numbers of these batches. Merging a batch again changes nothing."""
         grouped: defaultdict[tuple[str, bytes], list[Sighting]] = defaultdict(list)
         for each in sightings:
             self.since_ms = self.since_ms or each.reader_ms
@@ -167,8 +186,9 @@ class SeenStreams(msgspec.Struct, array_like=True):
         return 0
 
     def _lowest(self, sighting: Sighting) -> int:
-        """Return a number to start watching from that relies on none of the broker's claims,
-        or 0.
+        """Return a sequence number from which all must arrive, whatever the broker claims, or 0.
+
+        With `whole_stream=True`, that is the lowest number that was settled in this batch.
         """
         if self.evicted_ms and not (sighting.first and sighting.sealed_ms > self.evicted_ms):
             return 0
@@ -177,8 +197,8 @@ class SeenStreams(msgspec.Struct, array_like=True):
     def _evict(self) -> None:
         if (surplus := len(self.streams) - WATCHED_STREAMS) <= 0:
             return
-        # Evict streams with missing numbers last, or a broker could hide a gap by replaying old
-        # streams.
+        # Drop the streams that have missing numbers last. Otherwise a hostile broker could hide a
+        # gap by replaying many old streams, until the stream with the gap is dropped.
         order = sorted(self.streams.items(), key=lambda it: bool(it[1].start and it[1].unseen))
         for key, stream in islice(order, surplus):
             del self.streams[key]
@@ -194,15 +214,16 @@ class SeenStreams(msgspec.Struct, array_like=True):
         return {key: it.unseen for key, it in self.streams.items() if it.start and it.unseen}
 
     def close(self, suspects: Missing) -> Missing:
-        """Stop waiting for `suspects`, and return those that were still missing."""
+        """Stop waiting for the numbers in `suspects`, and return those that were still missing."""
         lost = still_missing(suspects, self.missing())
         for key, numbers in lost.items():
             self.streams[key].add(numbers, ())
         return lost
 
     def restart(self, now_ms: int, *, certain: bool = True) -> None:
-        """Watch only messages sealed from now on, because other consumers have or may have taken
-        some.
+        """Expect only messages sealed from now on, because other consumers may have taken some.
+
+        `certain` says that other consumers are known to have done so.
         """
         self.since_ms, self.backlog = max(now_ms, self.since_ms), False
         self.contested |= certain
@@ -226,8 +247,9 @@ _decode_sighting: Final = msgspec.msgpack.Decoder(Sighting).decode
 
 
 def restored(stored: bytes | None, rows: Iterable[bytes], more: Iterable[Sighting]) -> SeenStreams:
-    """Decode a queue's `stored` streams, and fold in the sightings in the Inbox's `rows` and in
-    `more`.
+    """Decode a queue's `stored` record of sequence numbers, and merge newer `Sighting`s into it.
+
+    `rows` has the encoded sightings from the Inbox, and `more` has those that are not stored.
     """
     streams = _decode_streams(stored) if stored else SeenStreams()
     streams.fold([*sorted(map(_decode_sighting, rows), key=attrgetter("at_ms")), *more])

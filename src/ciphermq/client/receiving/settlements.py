@@ -1,5 +1,6 @@
-"""A message's settlement as a value, so that it can be decided in one place and applied in
-another.
+"""Represents the decision to ack, nack, release or reject a message as a value.
+
+The decision can then be made in one place and applied in another.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ traceback might not fit in a frame.
 
 
 class Disposition(enum.Enum):
-    """The kinds of settlement. Each has a method of `Message`."""
+    """The ways to settle a message. `Message` has a method of the same name for each."""
 
     ACK = enum.auto()
     NACK = enum.auto()
@@ -29,7 +30,7 @@ class Disposition(enum.Enum):
 
 
 class Settlement(NamedTuple):
-    """A disposition, with its arguments."""
+    """A decision to ack, nack, release or reject messages, with its arguments."""
 
     action: Disposition
     delay: float | None = None
@@ -39,8 +40,9 @@ class Settlement(NamedTuple):
     """Whether a rejection is reported to a sender that asks for receipts."""
 
     def apply(self, settling: BatchAcks, bits: Bitmap) -> None:
-        """Settle those of the messages `bits` that are still unsettled. Call this in the receiver's
-        thread.
+        """Settle the messages in the bitmap `bits`, except those that are already settled.
+
+        Call this in the receiver's thread.
         """
         if self.action is Disposition.ACK:
             settling.ack(bits)

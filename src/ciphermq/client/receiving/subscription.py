@@ -1,4 +1,4 @@
-"""Opens a queue's deliveries for a receiver, and waits for more."""
+"""Waits for a queue's deliveries on behalf of a receiver, and verifies and decrypts them."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Subscription:
         )
         self.counts = self.feed.counts
         self.on_settled = context.on_settled
-        """Sends this client's receipts."""
+        """The function that sends a receipt for settled messages to their sender."""
         self._name = name
         self.loop = asyncio.get_running_loop()
         self._renewed = self.loop.time()
@@ -71,7 +71,7 @@ class Subscription:
         self._retry_token_at: float | None = None
         """When to try the missing hardware token again, or None if no batch waits for it."""
         self._token_missing = False
-        """Whether the log has said that the token is missing, and not yet that it is back."""
+        """Whether the log has said that the hardware token is missing, but not that it is back."""
         self._waiting = False
         self._woken = False
         """Whether `wait` has let the event loop run since the last `take`."""
@@ -83,8 +83,10 @@ class Subscription:
 
     @property
     def idle(self) -> bool:
-        """Whether the receiver only waits for a delivery: it is neither starting its first consumer
-        nor opening a batch."""
+        """Whether the receiver is only waiting for a delivery.
+
+        This is false while it starts its first consumer or opens a batch.
+        """
         return self._waiting and not self.feed.starting and not self.feed.arrived.is_set()
 
     @property
@@ -100,8 +102,10 @@ class Subscription:
         return min(limits.ACK_INTERVAL, self.feed.ack_timeout / 4)
 
     def bound_to(self, route: SubscribedRoute, siblings: Siblings) -> None:
-        """Make this the subscription of the binding `route`, sharing its queue with `siblings`.
-        Call this before `start`.
+        """Receive the messages of the binding `route`, from a queue that may have other bindings.
+
+        `siblings` are this client's other subscriptions of the same queue. Call this before
+        `start`.
         """
         if self.feed.exclusive:
             raise UsageError(
@@ -140,18 +144,19 @@ class Subscription:
 
     @property
     def ready(self) -> bool:
-        """Whether to `take` without a `wait` first. Any thread may ask."""
+        """Whether to call `take` now, instead of `wait`. Any thread may read this."""
         if self.feed.failure is not None or not self.started:
             return True
         return self.feed.buffered and self._retry_token_at is None
 
     async def take(self, most: int, size: int = limits.PREFETCH_BYTES) -> list[UnsealedBatch]:
-        """Open and return up to `most` delivered batches, stopping once they have `size` bytes. If
-        the list is empty, call `wait`.
+        """Open and return up to `most` delivered batches, stopping once they have `size` bytes.
 
-        While a hardware token is unavailable, the batches that need it stay buffered. Raises the
-        error that has ended the deliveries, or a `ReceiverFault`, after which the batch stays
-        buffered too.
+        If the list is empty, call `wait`. While a hardware token is unavailable, the batches that
+        need it stay buffered.
+
+        Raises the error that has ended the deliveries. Raises a `ReceiverFault` if this machine
+        can't open a batch now, and that batch stays buffered too.
         """
         self.start()
         # Clear the event first, so that anything that arrives from here on ends the next `wait`.
@@ -167,8 +172,8 @@ class Subscription:
         arrivals: list[UnsealedBatch] = []
         if self._retry_token_at is not None and self.loop.time() < self._retry_token_at:
             return arrivals
-        # Reset this even if the batch that waited for the token was lost with its connection.
-        # Otherwise every later `wait` would return at once.
+        # Reset the retry time even if the batch that waited for the hardware token was lost with
+        # its connection. Otherwise every later `wait` would return at once.
         self._retry_token_at = None
         try:
             while len(arrivals) < most and size > 0 and (delivery := self.feed.take()) is not None:
@@ -189,7 +194,8 @@ class Subscription:
             self.feed.put_back(taken[-1:])
             self._wait_for_token(away)
         except CipherMQError:
-            # The earlier batches can be delivered. The next call raises the error again.
+            # If earlier batches were opened, deliver them first. The next call will reach the
+            # failing batch, and raise the error again.
             self.feed.put_back(taken[-1:])
             if not arrivals:
                 raise
@@ -210,7 +216,7 @@ class Subscription:
         Raises `WaitTimeout` after `left` seconds. `of` is the receiver's whole timeout, which the
         error quotes.
         """
-        if self.stopping:  # another thread set this before `take` cleared the event
+        if self.stopping:  # another thread has stopped us, and `take` may have cleared its wake-up
             return
         self.renew_in_time()
         look = None if self._retry_token_at is None else self._retry_token_at - self.loop.time()
@@ -248,21 +254,21 @@ class Subscription:
         self.feed.renew()
 
     def renew_in_time(self) -> None:
-        """Renew the unacked messages if that is due, so that the broker doesn't redeliver them."""
+        """Extend the unacked messages' ack timeout if that is due, so they are not redelivered."""
         if (now := self.loop.time()) - self._renewed >= renewal_of(self.feed.ack_timeout):
             self._renewed = now
             self.feed.renew()
 
     @property
     def renewal(self) -> float:
-        """The seconds between two calls of `renew` that keep the broker from redelivering
-        messages.
-        """
+        """How often to call `renew`, in seconds, so that the broker doesn't redeliver messages."""
         return renewal_of(self.feed.ack_timeout)
 
     def allow_for(self, done: int) -> None:
-        """Raise the prefetch by `done`, the number of messages that only wait for an Inbox's
-        commit. Otherwise those messages would use up the prefetch, and the receiver would sit idle.
+        """Raise the prefetch by `done`, the number of handled messages that await an Inbox commit.
+
+        The broker still counts those messages as unacked. They would otherwise use up the prefetch,
+        and the receiver would sit idle.
         """
         self._done = done
         self.feed.set_prefetch(self._prefetch + done)
@@ -270,13 +276,14 @@ class Subscription:
     def limit_prefetch(self, most: int) -> None:
         """Lower the prefetch to at most `most`, until the next call."""
         self._prefetch = min(most, self._full_prefetch)
-        # Credit is normally topped up when half of it is used. With a small prefetch that would
-        # leave a call slot idle, so top up eagerly.
+        # The broker is normally asked for more messages only when half of the prefetch is free.
+        # With a small prefetch, that would leave a handler idle, so ask as soon as the broker has
+        # used up its credit.
         self.feed.credit.eager = most < self._full_prefetch
         self.allow_for(self._done)
 
     async def end(self) -> None:
-        """See `QueueSubscription.end`."""
+        """Ask for no more deliveries. Deliveries that have arrived can still be settled."""
         await self.feed.end(self._context.timeouts.close)
 
     def fail(self, error: Exception) -> None:
@@ -288,7 +295,7 @@ class Subscription:
         self.feed.arrived.set()
 
     def withdraw(self) -> None:
-        """See `QueueSubscription.withdraw`."""
+        """Leave further deliveries to this client's other subscriptions of the queue, if any."""
         self.feed.withdraw()
 
     def stop(self) -> None:

@@ -5,8 +5,9 @@ the same name (so the broker ends the old one at once and takes back its unacked
 buffers deliveries until they are taken. When a connection is replaced, the old consumer is
 cancelled before the new one starts; its deliveries can still be settled on the old connection.
 
-An *exclusive* subscription is a standby while the broker refuses its consumer, and keeps asking. It
-also becomes a standby when the broker ends its consumer after an ack timeout.
+An *exclusive* subscription must be its queue's only consumer. While the broker refuses it, it is a
+*standby*, and keeps asking. It also becomes a standby when the broker ends its consumer after an
+ack timeout.
 """
 
 from __future__ import annotations
@@ -41,12 +42,14 @@ from ciphermq.errors import (
 )
 
 _QUIET_REFUSALS: Final = 4
-"""After this many refusals of a consumer, the reason is logged. The first ones are not, because a
-restarting broker refuses consumers for a moment.
+"""When the broker has refused to start a consumer this many times in a row, the reason is logged.
+Earlier refusals are not logged, because a restarting broker refuses consumers for a moment.
 """
 
 STANDBY_INTERVAL: Final = 1.0  # limit
-"""The longest time between two attempts of an exclusive receiver's standby to take the queue."""
+"""The longest time between the attempts of a waiting exclusive receiver (a standby) to take over
+its queue.
+"""
 
 _log = get_logger("client")
 _token_log = get_logger("client.token")
@@ -83,7 +86,7 @@ class QueueSubscription:
         self.arrived = asyncio.Event()
         """Set when something has happened that a waiting receiver must look at."""
         self.failure: Exception | None = None
-        """The error because of which no more deliveries will come, if any."""
+        """The error that has ended the deliveries, or None."""
         self.counts = QueueEvidence(queue)
         self._context = context
         self._credit = CreditWindow(prefetch)
@@ -99,13 +102,16 @@ class QueueSubscription:
         self._stopping = False
         self._suspended = False
         self._final = False
-        """Whether the suspension is permanent, so that no other consumer is started."""
+        """Whether `suspend` was called for good, so that no further consumer is started."""
         self.hung = False
-        """Whether all of the receiver's handlers are overdue. Set by their scheduler."""
+        """Whether the receiver is stuck, because all of its handler calls have overrun their time.
+        The scheduler of those calls sets this.
+        """
         self._must_retire = False
         self._placeholder: ConsumerDeliveries | None = None
-        """A consumer without credit that stands in while the real one is replaced. The broker drops
-        a queue's transient requests if the queue is without a consumer even for a moment.
+        """A consumer that takes no messages, and only exists while the real consumer is replaced.
+        If a queue has no consumer even for a moment, the broker drops its transient (unstored)
+        requests.
         """
         self.on_consuming: Callable[[], None] | None = None
         """Called when a consumer has started."""
@@ -121,9 +127,7 @@ class QueueSubscription:
 
     @property
     def credit(self) -> CreditWindow:
-        """The credit window of the current consumer. The next consumer's window is derived
-        from it.
-        """
+        """Tracks how many more messages the broker may deliver to the current consumer."""
         return self._credit
 
     def start(self) -> None:
@@ -140,7 +144,8 @@ class QueueSubscription:
     def withdraw(self) -> None:
         """Note that the receiver will take no more deliveries.
 
-        This does nothing here. `SiblingSubscription` passes the deliveries to its siblings.
+        This base class does nothing. The subclass `SiblingSubscription` passes its deliveries to
+        the client's other subscriptions of the same queue.
         """
 
     @property
@@ -155,7 +160,7 @@ class QueueSubscription:
     def put_back(self, deliveries: list[BrokerDelivery]) -> None:
         """Return the deliveries that were taken last to the buffer, unless they are settled."""
         self._buffer.extendleft(
-            # The broker redelivers a lost delivery on another connection.
+            # Leave out deliveries whose connection has ended, since the broker redelivers them.
             each
             for each in reversed(deliveries)
             if each.live and not each.lost
@@ -194,9 +199,10 @@ class QueueSubscription:
     def suspend(self, *, final: bool) -> None:
         """Ask for no deliveries until `resume`. Those that have arrived can still be settled.
 
-        Credit can't be taken back, so the consumer is cancelled. Unless the suspension is `final`,
-        a consumer without credit replaces it, so that the broker keeps the queue and can still end
-        the subscription. An exclusive consumer is not replaced, so that a standby can take over.
+        The broker's credit, its permission to deliver more messages, can't be taken back. So the
+        consumer is cancelled. Unless the suspension is `final`, a consumer without credit replaces
+        it, so that the broker keeps the queue and can still end the subscription. An exclusive
+        consumer is not replaced, so that a standby can take over.
         """
         self._suspended = self._must_retire = True
         self._final = final
@@ -218,13 +224,14 @@ class QueueSubscription:
 
     @property
     def unsettled(self) -> int:
-        """How many stored messages the broker counts as unacked here."""
+        """How many messages the broker counts as unacked here, not counting transient ones."""
         held = (each for consumer in self._consumers for each in consumer.held.values())
         return sum(each.live.bit_count() for each in held if not (each.transient or each.lost))
 
     def transient_batches(self) -> set[bytes]:
-        """Return the keys of the unsettled transient batches, which the broker would drop on a
-        requeue.
+        """Return the sender and id (`BrokerDelivery.batch`) of each unsettled transient batch.
+
+        The broker has not stored such batches, and would drop them if they were requeued.
         """
         held = (each for consumer in self._all_consumers() for each in consumer.held.values())
         return {each.batch for each in held if each.transient}
@@ -237,8 +244,10 @@ class QueueSubscription:
         self._buffer = deque(each for each in self._buffer if each.live)
 
     def _requeue_retired(self) -> None:
-        """Requeue the unsettled messages of consumers that are already cancelled, since no further
-        CANCEL will return them.
+        """Requeue the unsettled messages of consumers that are already cancelled.
+
+        Cancelling a consumer normally returns its messages to the queue, but these consumers were
+        cancelled without that.
         """
         for consumer in self._consumers:
             if consumer.retired:
@@ -286,11 +295,11 @@ class QueueSubscription:
             if self._serving is not None:
                 self._serving.cancel()
             for consumer in self._consumers:
-                # If the cancel timed out, the broker would go on delivering messages that nobody
-                # takes.
+                # The cancel above may have timed out. Make sure that the broker doesn't go on
+                # delivering messages that nobody takes.
                 consumer.connection.abandon(consumer.number)
-                # A pending suspension has sent a CANCEL that doesn't release the messages, so we
-                # must requeue them.
+                # If `suspend` is still in progress, its CANCEL frame leaves the messages unacked.
+                # Mark the consumer as cancelled, so that they are requeued below.
                 consumer.retired |= self._must_retire
             self._requeue_retired()
             self._context.connection.remove_listener(self)
@@ -325,13 +334,15 @@ class QueueSubscription:
                     refusals += 1
                     await self._wait_after_refusal(error, refusals, backoff.next())
                 except TokenAway as error:
-                    # The token must sign the client's key record before it can receive.
+                    # The client can't receive until its key record is signed, and the hardware
+                    # token with the signing key is unavailable.
                     if not token_is_unavailable:
                         _token_log.warning("receiving waits for a token", reason=str(error))
                     token_is_unavailable = True
                     await self._change(limits.TOKEN_POLL)
                 except WaitTimeout as error:
-                    # Without an answer the consumer's state is unknown: start again.
+                    # Without an answer, we can't know whether the consumer has started. So start
+                    # again on a new connection.
                     _log.warning("the broker doesn't answer", error=str(error))
                     connection.close("no answer")
         except Exception as error:  # noqa: BLE001 - a waiting receiver must get it
@@ -347,8 +358,8 @@ class QueueSubscription:
         if self.exclusive:
             if not self.standby:
                 _log.info("the receiver is a standby", queue=self.queue, reason=str(error))
-            # Clear `_served`, so that a connection that is being replaced doesn't wait for this
-            # subscription to move.
+            # A connection that is being replaced stays open until its subscriptions have moved to
+            # the new one. A standby has no consumer to move, so clear `_served`.
             self.standby, self._served = True, None
             delay = min(delay, STANDBY_INTERVAL)
         elif refusals == _QUIET_REFUSALS:
@@ -356,8 +367,10 @@ class QueueSubscription:
         await self._change(delay)
 
     async def _yield_to_standbys(self) -> None:
-        """Wait long enough for every other standby to ask for the queue first, since this
-        receiver's application may be stuck.
+        """Pause after losing an exclusive queue, so that other waiting receivers can ask first.
+
+        The broker has ended our consumer after an ack timeout, so this receiver's application may
+        be stuck.
         """
         self._served = None
         self._changed.clear()
@@ -366,7 +379,7 @@ class QueueSubscription:
     async def _start_placeholder(self, connection: BrokerConnection) -> None:
         if self._placeholder is None and connection.hello.takes_transient:
             placeholder = ConsumerDeliveries(connection, CreditWindow(0))
-            with suppress(CipherMQError):  # the suspension must go on without a placeholder
+            with suppress(CipherMQError):  # if this fails, suspend without a placeholder
                 await connection.consume(self.queue, f"paused-{self._instance}", 0, placeholder)
                 self._placeholder = placeholder
 
@@ -382,8 +395,8 @@ class QueueSubscription:
             try:
                 await _retire(consumer)
             except (ConnectionLost, Unavailable, WaitTimeout):
-                # The consumer may still have credit. Closing its connection is the only sure way to
-                # stop deliveries.
+                # The cancel has failed, so the broker may still deliver to this consumer. Closing
+                # its connection is the only sure way to stop deliveries.
                 consumer.connection.close("a consumer can't be cancelled")
         self._must_retire, self._served = False, None
 
@@ -438,9 +451,10 @@ class QueueSubscription:
         # first message before `_consume_on` resumes.
         self.ack_timeout = consumer.ack_timeout
         if self.exclusive:
-            # The broker admits an exclusive consumer only when the former ones have no stored
-            # message unacked. So any that we still hold have timed out. The broker doesn't report
-            # that to a cancelled consumer.
+            # The broker accepts an exclusive consumer only when earlier consumers have no stored
+            # message unacked. So if our earlier consumers still seem to hold such messages, the
+            # broker has taken them back after the ack timeout. It doesn't report that to a
+            # cancelled consumer.
             for former in self._consumers:
                 if not all(each.transient for each in former.held.values()):
                     self._revoke(former)
@@ -449,8 +463,9 @@ class QueueSubscription:
             _log.info("the standby has taken over", queue=self.queue)
         placeholder = self._placeholder
         if placeholder and placeholder.connection.alive and consumer.switches is not None:
-            # The broker has deducted a switch for the placeholder, which never takes a message. Add
-            # that switch back.
+            # `switches` counts how often the queue has changed consumers. The broker reports one
+            # less if the queue has another consumer, which could take messages unnoticed. Here that
+            # is our own placeholder, which takes none, so add the 1 back.
             consumer.switches += bool(consumer.switches or self.counts.switches)
         self.counts.follow(consumer)
 
@@ -509,9 +524,7 @@ class QueueSubscription:
         self.on_ending()
 
     def settled(self, connection: BrokerConnection) -> bool:
-        """Return whether all deliveries on `connection` are settled, and the broker has confirmed
-        that.
-        """
+        """Return whether the deliveries on `connection` are all settled and confirmed."""
         if self._served is connection and self.failure is None:
             return False  # the consumer has not moved to the new connection yet
         held = any(

@@ -1,8 +1,8 @@
-"""A consumer's prefetch: how much credit it gives the broker.
+"""Decides how much credit a consumer gives the broker: how many more messages it may deliver.
 
 Credit counts messages, but memory counts bytes, and a message may have one byte or a million. So a
 receiver begins with little credit, and measures the messages that arrive. From then on it allows as
-many unacked or promised messages as fit its budget of bytes, but no more than its prefetch.
+many unacked or requested messages as fit its budget of bytes, but no more than its prefetch.
 """
 
 from __future__ import annotations
@@ -17,25 +17,27 @@ FIRST_CREDIT: Final = 64  # limit
 
 
 _SMOOTHING: float = 7 / 8
-"""Weight of the old average in the new one: a few batches are enough to adapt."""
+"""The weight of the old value in the moving average of message sizes. With this weight, a few
+batches are enough to adapt.
+"""
 _LARGE: Final = limits.SEND_BATCH // 2
-"""If the missing credit stands for at least this many bytes, it is topped up early, since one more
-frame then costs little in comparison.
+"""Ask the broker for more messages early if they would take at least this many bytes, since one
+more frame then costs little in comparison.
 
-A prefetch holds only four full batches, so a receiver that asked for more only after three were
-done would have to wait for the next.
+A prefetch holds only four full batches. A receiver that asked for more only after finishing three
+of them would have to wait for the next batch.
 """
 
 
 class CreditWindow:
-    """The credit of one consumer."""
+    """Tracks one consumer's credit: how many more messages the broker may deliver to it."""
 
     def __init__(self, prefetch: int, budget: int = limits.PREFETCH_BYTES) -> None:
         """Allow at most `prefetch` messages, and about `budget` bytes, to be unacked."""
         self._prefetch = prefetch
         self._step = prefetch
-        """The initial prefetch. Even if the prefetch grows, this decides how often credit is
-        given.
+        """The initial prefetch. It limits how many free places must add up before more credit is
+        given, so that a raised prefetch doesn't make credit rarer.
         """
         self._budget = budget
         self._average = 0.0
@@ -46,14 +48,13 @@ class CreditWindow:
         self.unacked = 0
         """Messages that were delivered and are not settled."""
         self.eager = False
-        """Whether to give any missing credit as soon as the broker has none left. Otherwise
-        deliveries would stop once messages that stay unacked fill half of the prefetch.
+        """Whether to give new credit as soon as the broker has none left, however little that is.
+        Normally credit is given only when half of the prefetch is free, so deliveries stop while
+        unacked messages fill more than half of it.
         """
 
     def successor(self) -> CreditWindow:
-        """Return the window for the same receiver's next consumer. It keeps the measured message
-        size.
-        """
+        """Return a window for the receiver's next consumer, keeping the measured message size."""
         credit = CreditWindow(self._prefetch, self._budget)
         credit._average, credit._step, credit.eager = self._average, self._step, self.eager
         return credit
@@ -92,12 +93,13 @@ class CreditWindow:
     def top_up(self) -> int:
         """Return the credit to give now, and count it as promised.
 
-        To save frames, the missing credit is given only once it is half of the target or of the
-        step, whichever is smaller. An eighth is enough if it stands for `_LARGE` bytes.
+        To save frames, credit is given only once it adds up to half of `target()` or of the initial
+        prefetch, whichever is smaller. An eighth is enough if that many messages take `_LARGE`
+        bytes.
         """
         target = self.target()
-        # `promised` is negative if a batch exceeded the credit. That debt is part of what is
-        # missing, because the broker deducts it first.
+        # `promised` is negative if a batch had more messages than the credit allowed. The broker
+        # deducts that excess from the next credit, so give that much more.
         missing = target - self.promised - self.unacked
         parts = 8 if missing * self._average >= _LARGE else 2
         if missing <= 0 or (

@@ -24,28 +24,32 @@ from ciphermq.protocol.cmq2.frames import FIRST_TRANSIENT_TAG, DeliverFrame, Ok,
 from ciphermq.protocol.envelope import ReceiverRef, read_header
 
 RECEIPT_ACK_WAIT: Final = 2.0  # limit
-"""The longest time that the ack of a message with a key waits for the broker to confirm the
-message's receipt.
+"""The longest time that the ack of a message with an ordering key is held back, until the broker
+confirms that it has the receipt for that message.
 """
 
 _NOTHING: Final = b"\0"
-"""A bitmap without any message. An ack with it only renews the delivery."""
+"""A bitmap without any message. An ack with this bitmap only restarts the ack timeout."""
 
 _REMEMBERED: Final = 1024
-"""Acks are remembered for at least this many batches: more than arrive while an ack is in
-flight."""
+"""A consumer remembers its acks for at least this many batches, to recognise a redelivery that has
+crossed its ack on the network. That is more batches than arrive while an ack is in flight.
+"""
 
 
 def renewal_of(ack_timeout: float) -> float:
-    """Return the seconds between renewals of unacked deliveries. One renewal may be late without
-    causing a timeout.
+    """Return how often, in seconds, to restart the broker's ack timeout for unacked deliveries.
+
+    The interval is short enough that one such renewal may be late without causing a timeout.
     """
     return min(limits.ACK_RENEWAL, ack_timeout / 3)
 
 
 class ConsumerDeliveries:
-    """The deliveries of one consumer on one connection (a `broker_connection.DeliverySink`), or of
-    fetches."""
+    """The unsettled deliveries of one consumer on one connection, or of `fetch` requests.
+
+    It implements `broker_connection.DeliverySink`.
+    """
 
     def __init__(
         self,
@@ -67,9 +71,9 @@ class ConsumerDeliveries:
         self.max_tries: int | None = None
         """The queue's limit on delivery attempts, or None if the broker has not reported one."""
         self.switches: int | None = None
-        """See `Ok.switches`."""
+        """How often the queue had changed consumers before this one started. See `Ok.switches`."""
         self.consumed_ms = 0
-        """See `Ok.consumed_ms`."""
+        """The broker's start time if the queue had been consumed before that time, or else 0."""
         self.started_ms = 0
         """When the consumer started, by the broker's clock, or 0 if an older broker has not
         reported it.
@@ -83,7 +87,7 @@ class ConsumerDeliveries:
         self._latest: dict[bytes, BrokerDelivery] = {}
         """The last delivery of each batch in `held`."""
         self._acked: dict[bytes, Bitmap] = {}
-        """Recently acked messages, by batch."""
+        """The recently acked messages of each batch, by the batch's sender and id."""
         self._acked_before: dict[bytes, Bitmap] = {}
         """The previous generation of `_acked`. With two generations, old acks can be dropped
         without a search.
@@ -115,7 +119,7 @@ class ConsumerDeliveries:
         delivery = BrokerDelivery(self, frame)
         if not delivery.live:
             raise RemoteProtocolError("the broker delivered none of the messages of a batch")
-        if frame.tag < FIRST_TRANSIENT_TAG:  # transient deliveries count as no switch
+        if frame.tag < FIRST_TRANSIENT_TAG:  # `switches` ignores batches that aren't stored
             self.had_delivery = True
         if self._credit is not None:
             self._credit.delivered(delivery.live.bit_count(), len(frame.sealed))
@@ -156,8 +160,9 @@ class ConsumerDeliveries:
         return True
 
     def inherit_acks(self, former: ConsumerDeliveries) -> None:
-        """Take over the recent acks of the consumer that this one replaces on the same connection,
-        to recognise redeliveries.
+        """Take over the recent acks of `former`, the previous consumer on the same connection.
+
+        They are needed to recognise redeliveries of messages that were already acked.
         """
         self._acked, self._acked_before = former._acked, former._acked_before
 
@@ -198,21 +203,22 @@ class ConsumerDeliveries:
         self._settled_tag = max(self._settled_tag, delivery.tag)
         if self._credit is not None:
             self._give(self._credit.settled(messages))
-        # A settlement shows that the application is still working. So renew its other messages,
-        # even if it asks for no new ones.
+        # A settlement shows that the application is still working. So restart the ack timeout of
+        # its other messages, even if it asks for no new ones.
         if clock.source.monotonic() - self._renewed > renewal_of(self.ack_timeout):
             self.renew()
 
     def renew(self) -> None:
         """Tell the broker that all unacked messages are still wanted."""
         self._renewed = clock.source.monotonic()
-        # Renew in the order of tags. Transient deliveries have the highest tags, and renewing one
-        # of them doesn't renew any stored message.
+        # An ack for no messages restarts a delivery's ack timeout. Begin with the lowest tag.
+        # Transient (unstored) deliveries have the highest tags, and renewing one of them doesn't
+        # renew any stored message.
         for tag in sorted(self.held):
             self.connection.ack(tag, _NOTHING)
             if self._ack_timeout_ms is not None and tag > self._settled_tag:
-                # A broker that reports its ack timeout also knows that later deliveries only wait
-                # behind this one.
+                # A broker that is new enough to report its ack timeout knows that the later
+                # deliveries only wait behind this one. They need no renewal of their own.
                 break
 
     def set_prefetch(self, prefetch: int) -> None:
@@ -246,17 +252,20 @@ class BrokerDelivery:
         self._consumer = consumer
         self._nacked = False
         self._names_messages = False
-        """Whether each settlement must list its messages. This is set once an ack was withheld,
-        because the short form "all that is left" would include the withheld messages.
+        """Whether each ack or nack must list its messages, instead of using the short form "all
+        that is left". This is set once an ack was held back to wait for a receipt, because the
+        short form would include that ack's messages.
         """
         self.ack_gate: AckGate | None = None
         self.frame = frame
         self.batch, self.count, self.receivers, self.route = _batch(frame)
-        """From the batch's unverified header: its key (empty if the header is unreadable), its
-        number of messages, its receivers, and its exchange and routing key.
+        """Values from the batch's unverified header: its sender and id joined (empty if the header
+        is unreadable), its number of messages, its receivers, and its exchange and routing key.
         """
         self.reader: object = None
-        """The subscription that holds this delivery, where several share their deliveries."""
+        """The subscription that this delivery was passed to, if a client has several on one
+        queue.
+        """
         self.live = bitmap.decode(frame.bitmap, self.count)
         """The messages that are still unacked at the broker."""
 
@@ -272,14 +281,12 @@ class BrokerDelivery:
 
     @property
     def max_tries(self) -> int | None:
-        """See `ConsumerDeliveries.max_tries`."""
+        """The queue's limit on delivery attempts, or None if the broker has not reported one."""
         return self._consumer.max_tries
 
     @property
     def lost(self) -> bool:
-        """Whether the delivery's consumer or connection is lost, so that the broker
-        redelivers it.
-        """
+        """Whether the consumer or connection has ended, so that the broker redelivers the batch."""
         return self._consumer.revoked or not self._consumer.connection.alive
 
     async def read_chunk(self, number: int) -> bytes:
@@ -294,8 +301,9 @@ class BrokerDelivery:
         return chunk
 
     def with_chunk(self, sealed: bytes) -> BrokerDelivery:
-        """Return a copy of this delivery with a chunk in place of its batch, so the chunk can be
-        opened.
+        """Return a copy of this delivery whose batch is `sealed`, a chunk of its large payload.
+
+        The chunk can then be verified and decrypted like any delivered batch.
         """
         return BrokerDelivery(self._consumer, replace(self.frame, sealed=sealed))
 
@@ -308,8 +316,9 @@ class BrokerDelivery:
             connection = consumer.connection
             receipt = None if self.ack_gate is None else self.ack_gate()
             self._names_messages |= receipt is not None
-            # After a nack, list the acked messages. Older brokers ignore a nack that comes after
-            # the ack timeout, and would count the nacked messages as part of "all that is left".
+            # After a nack, list the acked messages instead of using the short form "all that is
+            # left". Older brokers ignore a nack that comes after the ack timeout, and would then
+            # ack the nacked messages too.
             named = bitmap.encode(bits, self.count) if self._nacked else self._encoded(bits)
             if receipt is None:
                 connection.ack(self.tag, named, linger=consumer.next_linger())
@@ -334,7 +343,7 @@ class BrokerDelivery:
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """Return these messages to the queue.
 
-        A broker without delays handles it as a plain nack.
+        An older broker that doesn't support delays treats this as a plain nack.
         """
         bits &= self.live
         if bits:

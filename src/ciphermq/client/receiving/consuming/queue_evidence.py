@@ -18,10 +18,14 @@ from ciphermq.errors import CipherMQError
 from ciphermq.protocol.cmq2 import frames
 
 _TIMEOUT: Final = 10.0
-"""Seconds for the broker's answer, during which the receiver delivers nothing."""
+"""Seconds to wait for the broker's answer about a queue. The receiver delivers nothing
+meanwhile.
+"""
 
 _MOST_SWITCHES: Final = 2**64 - 1
-"""The largest switch count that an Inbox can store. A higher count from the broker is capped."""
+"""The largest count of a queue's consumer changes that an Inbox can store. A higher count from the
+broker is capped.
+"""
 
 
 class QueueLook(NamedTuple):
@@ -34,7 +38,10 @@ class QueueLook(NamedTuple):
 
 
 class QueueEvidence:
-    """Collects what the broker says about one receiver's queue, from one connection to the next."""
+    """Collects what the broker says about one receiver's queue, across reconnections.
+
+    The check for missing messages uses this to learn whether other consumers may have taken them.
+    """
 
     def __init__(self, queue: str) -> None:
         self.queue = queue
@@ -43,32 +50,38 @@ class QueueEvidence:
         self.untouched = False
         """Whether the queue had delivered nothing before `since_ms`, as far as the broker knows."""
         self.switches_before = 0
-        """The queue's switch count before `since_ms`."""
+        """How often the queue had changed to a different consumer before `since_ms`."""
         self.consumed_ms = 0
-        """Messages published up to this time may have gone to consumers before the broker
-        started.
+        """Messages published up to this time may have gone to other consumers before the broker
+        last restarted.
         """
         self.contested = False
         """Whether other consumers may have had deliveries. Whoever acts on this flag resets it."""
         self.skew_ms = 0
         """How far the broker's clock is ahead."""
         self.sees_others = False
-        """Whether the broker counts switches, so that no other consumer goes unnoticed."""
+        """Whether the broker counts the queue's changes of consumer, so that no other consumer goes
+        unnoticed.
+        """
         self.exact = False
         """Whether the broker's counts of waiting messages are exact."""
         self.max_tries: int | None = None
-        """The limit that `ask_max_tries` has fetched, or None if a consumer has started since."""
+        """The queue's limit on delivery attempts, as `ask_max_tries` last fetched it. It is reset
+        to None whenever a consumer starts, because the broker then reports the limit itself.
+        """
         self.unanswered = 0
         """How many attempts to start a consumer got no answer since the last successful one. The
         broker may have started those consumers.
         """
         self._most = 0
-        """The highest switch count that is already accounted for. More means another consumer."""
+        """The highest count of the queue's consumer changes that this receiver can account for. A
+        higher count reveals another consumer.
+        """
         self._had_others = False
         self._consumer: ConsumerDeliveries | None = None
 
     def follow(self, consumer: ConsumerDeliveries) -> None:
-        """Update the evidence from a consumer of this receiver that has just started."""
+        """Note what the broker said about the queue when it started this receiver's consumer."""
         last, self._consumer = self._consumer, consumer
         switches, former = consumer.switches, self._most
         if last is not None and last.consumed_ms != consumer.consumed_ms:
@@ -76,7 +89,8 @@ class QueueEvidence:
         self.unanswered = 0
         self.max_tries = None
         self.skew_ms = consumer.connection.skew_ms
-        # Prefer the time in this answer: either clock may have been set since the connection began.
+        # Measure the clock difference again with the broker's time at the consumer's start, because
+        # either clock may have been set since the connection began.
         if consumer.started_ms:
             self.skew_ms = consumer.started_ms - now_ms()
         self.sees_others = switches is not None
@@ -92,8 +106,9 @@ class QueueEvidence:
 
     @property
     def switches(self) -> int | None:
-        """The queue's current switch count if this receiver is alone, or None if the broker counts
-        none.
+        """How often the queue has changed consumers by now, assuming that this receiver is alone.
+
+        None if the broker doesn't count those changes.
         """
         if self._consumer is None or not self.sees_others:
             return None
@@ -120,8 +135,9 @@ class QueueEvidence:
         return _number(await _queue_row(consumer.connection, self.queue), "consumers") > 1
 
     async def look(self) -> QueueLook | None:
-        """Ask the broker about the queue, or return None without a connection. If the broker
-        refuses, the result says neither that the queue is empty nor that it expires.
+        """Ask the broker whether the queue is empty, and whether its messages expire.
+
+        Return None without a connection. If the broker doesn't say, both answers are False.
         """
         if (consumer := self._live_consumer()) is None:
             return None
@@ -131,8 +147,8 @@ class QueueEvidence:
         empty = row.get("messages_ready") == 0 == row.get("messages_unacked")
         if self.sees_others:
             switches = _number(row, "switches")
-            # Our consumer's first delivery may be on its way, and explains one switch. It can't be
-            # if the queue is empty.
+            # The broker counts a change of consumer at our first delivery, which may still be on
+            # its way. Allow for that change, unless the queue is empty and we have had no delivery.
             others = switches > self._most - (empty and not consumer.had_delivery)
             self._most = max(switches, self._most)
         else:

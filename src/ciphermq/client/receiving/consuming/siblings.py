@@ -1,12 +1,13 @@
 """Gives each of a client's subscriptions of one queue the messages of its own binding.
 
-The broker shares a queue's messages among its consumers, whatever binding brought them. So while
-several subscriptions of one queue are being read, a delivery goes to the subscription whose binding
-best fits its route, whichever consumer it arrived on. A delivery that fits no binding stays with
-the subscription on which it arrived.
+The broker shares a queue's messages among its consumers, whatever binding brought them. A client's
+subscriptions of one queue are called *siblings*. While several siblings are being read, a delivery
+goes to the subscription whose binding best fits its route, whichever consumer it arrived on. A
+delivery that fits no binding stays with the subscription on which it arrived.
 
-A delivery is settled, renewed and counted as credit on the consumer that it came on. That consumer
-therefore outlives its subscription, without credit, until the others have settled what it brought.
+A delivery is always settled and renewed through the consumer that it arrived on, and counts towards
+that consumer's prefetch. So when a subscription closes, its consumer gets no more messages, but is
+kept until the siblings have settled its deliveries.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery, Consu
 _log = get_logger("client")
 
 _HUNG_DELAY: Final = 5.0
-"""Seconds until a message for a hung subscription is redelivered, perhaps to another client.
-Without a delay the message would come back at once on the same consumer.
+"""The delay in seconds with which a message is requeued if it is meant for a subscription whose
+handlers are all stuck. Another client may then get the message. Without a delay, it would come back
+at once on the same consumer.
 """
 
 
@@ -58,19 +60,24 @@ class Siblings:
 
     reading: list[SiblingSubscription] = field(default_factory=list)
     closing: list[SiblingSubscription] = field(default_factory=list)
-    """Subscriptions that are closing. Their consumers may still have deliveries that siblings
-    hold.
+    """Subscriptions that are closing. Other subscriptions may still hold deliveries that arrived on
+    their consumers.
     """
     orphans: list[ConsumerDeliveries] = field(default_factory=list)
-    """Consumers of closed subscriptions, with deliveries that siblings have not settled yet."""
+    """Consumers of closed subscriptions, whose deliveries other subscriptions have yet to
+    settle.
+    """
     ended: dict[SubscribedRoute, None] = field(default_factory=dict)
-    """The bindings of subscriptions that have ended. Each stays here until a warning has
-    named it.
+    """The bindings of subscriptions that have ended. When a message of such a binding goes to
+    another subscription, a warning is logged once, and the binding is removed from here.
     """
 
 
 class SiblingSubscription(QueueSubscription):
-    """The deliveries of one `Client.subscribe`."""
+    """The deliveries of one `Client.subscribe`, whose queue other subscriptions may share.
+
+    The same client's other subscriptions of that queue are its siblings.
+    """
 
     def __init__(
         self,
@@ -88,33 +95,30 @@ class SiblingSubscription(QueueSubscription):
         self._siblings = siblings
         self._withdrawn = False
         self._stops_alone = False
-        """Whether this subscription is stopping as the last one. The broker then requeues all its
-        deliveries, so no sibling may take one.
+        """Whether this subscription is stopping, and was the client's last one on the queue. The
+        broker then requeues all its deliveries, so none may be passed to a new subscription.
         """
         self._lent = 0
-        """How many messages arrived on this subscription's consumers, and are held by withdrawn
-        siblings.
+        """How many messages arrived on this subscription's consumers, but are held by other
+        subscriptions that have stopped reading. The prefetch is raised by this number.
         """
 
     def start(self) -> None:
-        """Begin to consume, and take over the siblings' buffered deliveries that fit this
-        binding.
-        """
+        """Begin to consume, and take over other subscriptions' deliveries that fit this binding."""
         self._siblings.reading.append(self)
         self._redistribute()
         super().start()
 
     def withdraw(self) -> None:
-        """Pass this subscription's buffered and future deliveries to the siblings that still
-        read.
-        """
+        """Stop reading, and leave all unopened deliveries to the queue's other subscriptions."""
         if self._withdrawn:
             return
         self._withdrawn = True
         self._siblings.ended[self._route] = None
         self._redistribute()
-        # Batches that this subscription has opened stay with it until it is closed. They must not
-        # use up the credit of the consumers that they arrived on.
+        # Batches that this subscription has opened stay with it until it is closed. Some arrived on
+        # other subscriptions' consumers, and would use up their prefetch meanwhile. So raise that
+        # prefetch.
         for other in self._siblings.reading:
             held = [each for consumer in other._consumers for each in consumer.held.values()]
             if other is not self and (lent := [each for each in held if each.reader is self]):
@@ -123,7 +127,7 @@ class SiblingSubscription(QueueSubscription):
                 other.set_prefetch(prefetch)
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Allow `prefetch` unacked messages, beside those that withdrawn siblings hold."""
+        """Allow `prefetch` unacked messages, plus those that stopped subscriptions still hold."""
         super().set_prefetch(prefetch + self._lent)
 
     def _redistribute(self) -> None:
@@ -172,21 +176,22 @@ class SiblingSubscription(QueueSubscription):
         return [*siblings.orphans, *(each for reader in readers for each in reader._consumers)]
 
     def settled(self, connection: BrokerConnection) -> bool:
-        """Return whether this subscription's deliveries on `connection`, and those of closed
-        siblings, are settled and confirmed.
+        """Return whether the deliveries on `connection` are settled, and confirmed by the broker.
+
+        This includes the deliveries that arrived on the consumers of closed subscriptions.
         """
         orphans = self._siblings.orphans
         held = any(each.held for each in orphans if each.connection is connection)
         return not held and super().settled(connection)
 
     async def stop(self, limit: float) -> None:
-        """Requeue this subscription's unsettled messages, but not those that siblings hold."""
+        """Stop, and requeue the unsettled messages, except those that other subscriptions hold."""
         if self in self._siblings.reading:
             self._siblings.reading.remove(self)
             if not self._withdrawn:
                 self._siblings.ended[self._route] = None
-        # Having no consumer doesn't mean that a sibling holds nothing: it can get a delivery before
-        # its own consumer has started.
+        # Check for other subscriptions, not only for their consumers: a subscription can be passed
+        # a delivery before its own consumer has started.
         self._stops_alone = not self._siblings.reading and all(
             consumer in self._consumers for consumer in self._all_consumers()
         )
@@ -200,8 +205,10 @@ class SiblingSubscription(QueueSubscription):
         await super().stop(limit)
 
     def _requeue_unread(self) -> None:
-        """Requeue the deliveries that no open subscription holds. That includes deliveries for a
-        sibling which closed before their consumer's start was recorded.
+        """Requeue the deliveries that no open subscription holds.
+
+        A delivery can arrive before its consumer is added to `_consumers`. If it was passed to a
+        subscription that closed in that moment, the closing missed it, so it is requeued here too.
         """
         readers = *self._siblings.reading, *self._siblings.closing
         for consumer in self._all_consumers():

@@ -59,7 +59,7 @@ class Acceptance:
 
     routes: tuple[_AcceptedRoute, ...] | None = None
     clients: tuple[str, ...] | None = None
-    """Patterns of the accepted senders, beside the members of `groups`."""
+    """Name patterns of the accepted senders. The members of `groups` are accepted too."""
     groups: tuple[str, ...] = ()
     max_size: int | None = None
 
@@ -95,8 +95,9 @@ class Acceptance:
         return self.clients is None or any(patterns.matches(each, sender) for each in self.clients)
 
     def too_large(self, messages: Messages) -> Bitmap:
-        """Return the messages over `max_size`. A large payload counts with the size in its
-        manifest.
+        """Return a bitmap of the messages that are larger than `max_size`.
+
+        A payload that is sent in chunks has not been fetched yet, so its declared size is used.
         """
         most = self.max_size
         if most is None:
@@ -112,9 +113,7 @@ EVERYTHING: Final = Acceptance()
 
 
 def named_queues(header: Header) -> tuple[str, ...]:
-    """Return the queues that a batch's signed route names. A route through an exchange names
-    none.
-    """
+    """Return the queues that the sender has addressed the batch to, or none for an exchange."""
     if header.exchange:
         return ()
     if header.routing_key:

@@ -1,14 +1,16 @@
-"""The keys of the groups that a client is a member of, and what to do with a batch without its key.
+"""Gets the keys of a client's groups, and decides what happens to a batch whose key is missing.
 
-A member gets a group's keys from the newest record, which it fetches when a batch names a key that
-it doesn't have. A record that is newer than the batch contains every key that the group still has.
-If the batch's key is not among them, the sender has invented it, or the owner's schedule has
-deleted it. In all other cases the batch is requeued with a delay: another member may have the key,
-or this one will get it with the next record.
+A member gets a group's keys from the newest group record, which the group's owner has signed. The
+member fetches that record when a batch names a key that it doesn't have. A record that is newer
+than the batch contains every key that the group still has. If the batch's key is not among them,
+the sender has invented it, or the owner's schedule has deleted it. In all other cases the batch is
+requeued with a delay: another member may have the key, or this one will get it with the next
+record.
 
-In the group's own queue, such a requeue counts no delivery attempt. In any other queue it counts,
-so the batch finally becomes a dead letter. The reason is that any client can create a group with
-any member, and then withhold the key.
+In the group's own queue, such a requeue doesn't count as a delivery attempt. In any other queue it
+counts, so the batch finally becomes a dead letter. The reason is that any client can create a group
+with any member, and then withhold the key, so that its batches would stay in that member's queue
+forever.
 """
 
 from __future__ import annotations
@@ -74,12 +76,13 @@ class _Membership(NamedTuple):
 
     member: bool
     made_ms: int = 0
-    """When the record was made, or 0 if the record can't prove that a key is invented, as when this
-    client could not get all of its keys.
+    """When the group's record was made. A batch that is older than the record, and whose key the
+    record lacks, is refused. This is 0 if the record can't justify that, as when this client could
+    not get all of the record's keys.
     """
     answered: bool = True
-    """False if the broker could not be asked, or this machine's disk has failed. Neither is the
-    fault of the group's owner.
+    """False if the broker could not be asked for the record, or this machine's disk has failed. The
+    group's owner is not at fault then, so requeuing a batch doesn't count as a delivery attempt.
     """
     fault: str | None = None
     """Why the record could not be fetched, verified or opened."""
@@ -97,20 +100,20 @@ class GroupKeys:
         self.opened: set[str] = set()
         """The groups whose last fetched record has given this client their keys."""
         self._faults: dict[str, str] = {}
-        """The last logged reason for which a group's keys were unavailable."""
+        """For each group whose keys are unavailable, the reason that was last logged."""
 
     async def refresh(self, group: str) -> str | None:
-        """Fetch a group's keys without waiting for a batch, and return the record's fault, if any.
+        """Fetch a group's keys now, and return why they are unavailable, or None.
 
         Raises a `ReceiverFault`, such as `TokenAway`.
         """
         return (await self._newest.fetch(group)).fault
 
     def addressee(self, receivers: Sequence[ReceiverRef]) -> Addressee | None:
-        """Choose the receiver of a batch, this client or a group, whose key this client already
-        has.
+        """Return the name (this client's or a group's) and the keys with which to open a batch.
 
-        Returns None if no group's cached keys fit. `find` may still succeed then.
+        Return None if the batch is only for groups, and no cached group key fits. `find` may still
+        succeed then, because it fetches the groups' records.
         """
         identity = self._context.identity
         groups = _groups(receivers)
@@ -124,11 +127,13 @@ class GroupKeys:
         return None
 
     async def find(self, header: Header, queue: str) -> Addressee | Postponed:
-        """Fetch the groups' newest records, and choose the addressee of a verified batch from
-        `queue`.
+        """Fetch the newest keys of a verified batch's groups, and return those that can open it.
+
+        Return `Postponed` if the batch must be requeued to wait for a key.
 
         Raises `NotForThisReceiver` if this client is in none of the groups and `queue` is not a
-        group's own queue, `UnknownKey` if the sender has invented the key, or `TokenAway`.
+        group's own queue, `UnknownKey` if the group never had the batch's key or has deleted it, or
+        `TokenAway`.
         """
         names = [ref.client for ref in _groups(header.receivers)]
         invented = []
@@ -192,8 +197,8 @@ class GroupKeys:
                 return _Membership(True)
             opener = await self._opener(member.secret.key_id, record.not_before_ms)
             keys = await in_thread(open_keys, record, identity.name, member.secret, opener)
-            # FIPS 140 mode may forbid a former key. We can't use such a key, but must not conclude
-            # that a sender has invented it.
+            # FIPS 140 mode may forbid the algorithm of one of the group's older keys. We can't use
+            # such a key, but must not conclude that the group never had it.
             usable = [key for key in keys if fips.allows(key.suite)]
             keyring = await in_thread(_keyring, usable)
         except UnknownReceiver:
@@ -206,15 +211,17 @@ class GroupKeys:
             unknown = isinstance(error, TransportError | Refused | IdentityError | StoreError)
             return _Membership(True, answered=not unknown, fault=str(error))
         self._keyrings[group] = keyring
-        # The record proves a key invented only if we can use all its keys, and its date is not in
-        # the future. A future date doesn't show that the record is newer than a batch.
+        # A batch is refused if a newer record lacks its key. That is sound only if we can use all
+        # of the record's keys, and the record's date is not in the future. A future date doesn't
+        # show that the record is newer than a batch.
         is_proof = len(usable) == len(keys) and record.not_before_ms <= now_ms() + _CLOCKS_MS
         return _Membership(True, record.not_before_ms if is_proof else 0)
 
     async def _opener(self, key_id: bytes, made_ms: int) -> Opener:
         keys = self._context.identity.keys
         if key_id not in keys.keyring:
-            # Another process may have made that key, or it was made while the clocks were ahead.
+            # The group's keys are encrypted to a key of ours that is not loaded. Another process
+            # may have made that key, or it was made while the clocks were ahead.
             await in_thread(keys.look_ahead, key_id, made_ms)
         return keys.keyring.find(key_id)
 

@@ -1,4 +1,4 @@
-"""Applies a receiver's `Acceptance` to the verified headers of batches."""
+"""Checks a batch's verified sender and route against those that the receiver accepts."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ this long after an honest broker has the new record.
 """
 
 _MAX_WARNINGS: Final = 1000
-"""The most routes that one client warns of.
+"""The most routes for which one client logs that a message came from an unexpected queue.
 
-Senders choose the routes, and must not be able to fill the client's memory.
+The client remembers each such route, so that it warns only once. Senders choose the routes, and
+must not be able to fill the client's memory.
 """
 
 _log = get_logger("client")
@@ -38,8 +39,10 @@ class SenderGate:
         self._warned: set[tuple[str, str]] = set()
 
     async def admits(self, header: Header, queue: str, acceptance: Acceptance) -> bool:
-        """Return True if the batch from `queue` is accepted, or False if it must be requeued
-        because a group's record is unavailable.
+        """Return True if the receiver accepts the batch from `queue`.
+
+        Return False if the batch must be requeued, because its sender may be in an accepted group
+        whose list of members is unavailable.
 
         Raises:
             RouteNotAllowed, SenderNotAllowed: The batch is refused.
@@ -87,7 +90,7 @@ class SenderGate:
         return frozenset(record.clients)
 
     def _warn_of_detour(self, header: Header, queue: str) -> None:
-        """Warn once of a direct route that doesn't name `queue`.
+        """Warn, once for each route, if the batch was addressed to a queue other than `queue`.
 
         A hostile broker may have moved the batch, so that another queue's handler acts on it.
         """

@@ -62,7 +62,7 @@ The number is small because each cached key is a secret outside the token.
 """
 
 TOKEN_SESSION_KEY_LIFETIME: Final = 120.0  # limit
-"""How long session keys are cached.
+"""How long a client with a hardware token caches the key of a batch that the token has decrypted.
 
 This covers a redelivery after a lost connection or a nack, which comes within `NACK_BACKOFF_MAX`.
 """
@@ -70,7 +70,8 @@ This covers a redelivery after a lost connection or a nack, which comes within `
 GROUP_KEY_PAUSE: Final = 10.0  # limit
 """The longest requeue delay of a batch that waits for a group's key.
 
-With this delay, a sender that invents keys causes the members little work.
+A hostile sender can name keys that don't exist. With this delay, its batches cause the group's
+members little work.
 """
 
 _TOKEN_FAILURE_LASTS: Final = 5 * limits.TOKEN_POLL
@@ -90,14 +91,14 @@ class Unsealer:
         self.refused = 0
         """How many messages were dead-lettered because their batch was not valid."""
         self.token_answers = 0
-        """How often a token has opened a session key."""
+        """How many times a hardware token has decrypted a batch's session key."""
         self._token_failure = (0.0, "")
-        """The time and the reason of the token's last failure. Cleared when the token opens a
-        session key.
+        """The time and the reason of the hardware token's last failure. Cleared when the token
+        works again.
         """
 
     def recent_token_failure(self) -> str:
-        """Return the error of a token for which a batch is waiting, or an empty string."""
+        """Return the hardware token's error if a batch is waiting for the token, or else ""."""
         failed_at, reason = self._token_failure
         # A waiting batch retries the token after each `TOKEN_POLL`. So an older failure means that
         # the batch has been requeued, and no longer counts.
@@ -133,7 +134,7 @@ class Unsealer:
         return arrival._replace(live=delivery.live) if delivery.live else None
 
     async def open_chunk(self, delivery: BrokerDelivery, sealed: bytes, queue: str) -> OpenedBatch:
-        """Open a chunk of the payload whose manifest is in a delivery.
+        """Verify and decrypt `sealed`, one chunk of the large payload that `delivery` announces.
 
         Raises a `BatchError` when the chunk is faulty, `PreconditionFailed` when the message waits
         for another member of a group, and otherwise the errors of `open`.
@@ -146,8 +147,10 @@ class Unsealer:
         return opened
 
     def _check_clock(self, delivery: BrokerDelivery) -> None:
-        """Raise `ClockWrong` when a good batch looks too new or expired only because of this
-        machine's clock, which would dead-letter every batch."""
+        """Raise `ClockWrong` if this machine's clock is why a batch looks too new or expired.
+
+        Otherwise a wrong clock would make every batch a dead letter.
+        """
         if (connection := self._context.connection.current) is not None:
             connection.clock.check(now_ms())
         behind_ms = delivery.frame.published_ms - now_ms()
@@ -191,8 +194,8 @@ class Unsealer:
     ) -> OpenedBatch | Postponed:
         """Open the batch; try again if a newer key or CRL is available.
 
-        `acceptance` is None for a chunk, which must instead have the sender of its accepted
-        message.
+        `acceptance` is None for a chunk of a large payload. The caller checks instead that the
+        chunk has the same sender as its message, which was accepted before.
         """
         try:
             return await self._open(delivery, queue, acceptance)
@@ -217,12 +220,13 @@ class Unsealer:
     async def _open_or_explain(
         self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
     ) -> OpenedBatch | Postponed:
-        """Open the batch, or find out why a key is missing.
+        """Open the batch. If its key is missing, decide whether we or the sender are at fault.
 
-        Suppose that this machine has the key of its newest record, and has lost no former key. Then
-        it has every key that an honest sender could use, so the sender has invented the key. Such a
-        sender must not be able to stop this receiver. For the same reason the batch is requeued,
-        without an error, while the broker can't be asked for the record.
+        Suppose that this machine has the key that it last registered with the broker, and has lost
+        no former key. Then it has every key that an honest sender could use, so the sender has
+        named a false key. Such a sender must not be able to stop this receiver, so the batch is
+        refused. For the same reason, the batch is requeued without an error while the broker can't
+        be asked for the registered key.
         """
         try:
             return await self._open(delivery, queue, acceptance)
@@ -263,9 +267,9 @@ class Unsealer:
         keyring = addressee.keyring
         if not verified.blocks(keyring):
             return verified.open(verified.unwrap(keyring))
-        # A token is slow, so it runs in a thread and its answers are cached for redeliveries. We
-        # look in the cache only once: if the key expired between two lookups, the event loop itself
-        # would call the token.
+        # The private key is on a hardware token, which is slow. So call the token in a thread, and
+        # cache the session key that it returns for redeliveries. We look in the cache only once: if
+        # the key expired between two lookups, the event loop itself would call the token.
         if (known := verified.known(session_keys)) is not None:
             return verified.open(known)
         try:
@@ -289,10 +293,11 @@ class Unsealer:
         )
 
     def _postdated_ms(self, delivery: BrokerDelivery) -> int:
-        """Return when the broker accepted a batch, if its clock was ahead then and is right now.
-        Otherwise return 0.
+        """Return when the broker accepted the batch if that time is in the future, or else 0.
 
-        Such a batch is dated in the future, and would otherwise block its queue until that date.
+        A batch has such a time if the broker's clock was ahead and has since been corrected. The
+        batch would otherwise block its queue until that date. The result is also 0 if the broker's
+        clock and this machine's clock disagree now.
         """
         published_ms = delivery.frame.published_ms
         broker_clock = self._context.connection.broker_clock
@@ -371,7 +376,7 @@ def _first_group(delivery: BrokerDelivery) -> str:
 
 
 def _requeue(delivery: BrokerDelivery, postponed: Postponed) -> None:
-    """Requeue a batch that waits for a record or a group's key, with a longer delay each time."""
+    """Requeue a batch that waits for a key record or a group's key, longer each time."""
     pause = GROUP_RECORD_FRESH * 2.0 ** min(delivery.frame.redeliveries, 10)
     delivery.requeue_later(
         delivery.live, delay=min(pause, GROUP_KEY_PAUSE), tried=postponed.counted
