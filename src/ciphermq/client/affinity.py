@@ -47,8 +47,8 @@ class Affinity:
         if os.getpid() != self._process:
             raise UsageError(forked(self._process))
         raise UsageError(
-            "this client belongs to another event loop: use it in the one that it was connected "
-            "in, within one `asyncio.run`, or connect another here"
+            "this client belongs to another event loop: use it in the loop that connected it, "
+            "within one `asyncio.run`, or connect a new client in this loop"
         )
 
     @property

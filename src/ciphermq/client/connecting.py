@@ -130,7 +130,9 @@ def connect(
 
         where = url or os.environ.get(URL_VARIABLE) or who.url
         if not where:
-            raise UsageError(f"{who.path} has no broker URL: give one")
+            raise UsageError(
+                f"the identity in {who.path} has no broker URL: pass one, or set {URL_VARIABLE}"
+            )
         link = options or LinkOptions(
             connect_timeout=to_seconds(connect_timeout),
             handshake_timeout=to_seconds(connect_timeout),

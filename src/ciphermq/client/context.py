@@ -117,7 +117,10 @@ class ClientContext:
         try:
             await in_thread(self.identity.check_token)
         except TokenAway as away:
-            _token_log.warning("a token is missing: operations that need it wait", reason=str(away))
+            _token_log.warning(
+                "the hardware token is missing: operations that need it wait until it is back",
+                reason=str(away),
+            )
         await self.connection.start(wait)
         self.maintenance.start()
 

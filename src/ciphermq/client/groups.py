@@ -474,7 +474,8 @@ class Groups:
         owner = ids.check_group(name)
         if owner != self._context.name:
             raise UsageError(
-                f"the group {name!r} is that of {owner!r}: this is {self._context.name!r}"
+                f"the group {name!r} belongs to {owner!r}, and only its owner can change it: "
+                f"this client is {self._context.name!r}"
             )
 
     @asynccontextmanager

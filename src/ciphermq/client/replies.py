@@ -262,7 +262,7 @@ class Requests:
             # The reply queue is gone, so the requester no longer waits. It then doesn't matter
             # whether an earlier attempt to send the reply reached that queue.
             if isinstance(error, Unroutable) or isinstance(error.__cause__, Unroutable):
-                _log.info("the client that asked has gone, and gets no reply", client=client)
+                _log.info("a reply was dropped, because its requester has gone", client=client)
             elif transient:
                 # If the reply is lost, the broker tells the requester.
                 _log.info("a reply may have been lost with the connection", client=client)

@@ -89,7 +89,7 @@ class SelfRenewal:
         if now_ms() < renewal_request.due_ms(present, early=early):
             return False
         if not connection.hello.takes_renewals:
-            raise CertificateError("the broker carries no requests for renewals: upgrade it")
+            raise CertificateError("the broker is too old to forward renewal requests: upgrade it")
         request = await in_thread(self._signed, present)
         result = await connection.request(frames.RenewalAsk, signed=request)
         try:

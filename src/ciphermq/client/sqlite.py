@@ -266,7 +266,7 @@ class SqliteStore:
             if version > len(schema):
                 raise self._failure(
                     f"the {self._name} in {self.place} was written by a newer CipherMQ (version "
-                    f"{version} of its tables; this one knows {len(schema)}): upgrade this one"
+                    f"{version} of its tables; this one knows {len(schema)}): upgrade CipherMQ"
                 )
             is_beside_alembic = not version and self._has_table(old_alembic.VERSION_TABLE)
             if is_beside_alembic and old_alembic.is_installed():

@@ -146,11 +146,15 @@ class KeptTopology:
             names = {"request": what.kind.TYPE.name, "name": what.queue or what.exchange}
             try:
                 if await self._store.repeat(connection, what):
-                    _log.warning("the broker lacked a declaration, which is repeated", **names)
+                    _log.warning("a queue or exchange was missing and is declared again", **names)
             except TransportError:
                 raise
             except CipherMQError as error:
-                _log.warning("the broker lacks a declaration", **names, reason=str(error))
+                _log.warning(
+                    "a queue or exchange is missing, and can't be declared again",
+                    **names,
+                    reason=str(error),
+                )
 
 
 async def has_queue(connection: BrokerConnection, queue: str) -> bool:

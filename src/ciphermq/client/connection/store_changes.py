@@ -139,8 +139,8 @@ class StoreChanges:
         changed = former not in ("", self._store_id)
         if changed:
             _log.warning(
-                "the broker's store id has changed, so it has lost its data: registering and "
-                "declaring again",
+                "the broker has lost its data (its store id has changed): registering this "
+                "client's key, and declaring again its queues, exchanges and bindings",
                 before=former,
                 now=self._store_id,
             )

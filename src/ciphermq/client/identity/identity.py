@@ -114,8 +114,8 @@ class Identity:
         self.name = names.client_id_of(self.certificate)
         if self.name != self.settings.name:
             raise CertificateError(
-                f"{path / files.SETTINGS} is of {self.settings.name!r}, but the certificate "
-                f"{path / files.CERTIFICATE} is of {self.name!r}: put the right one in place"
+                f"{path / files.SETTINGS} names {self.settings.name!r}, but the certificate "
+                f"{path / files.CERTIFICATE} is for {self.name!r}: put the right one in place"
             )
         self.signer = self._signer(self.certificate, secret, token)
         on_token = self.settings.custody == files.PKCS11
@@ -289,7 +289,7 @@ class Identity:
         if renewed:
             if names.client_id_of(certificate) != self.name:
                 raise CertificateError(
-                    f"the certificate {self.path / files.CERTIFICATE} is not of {self.name!r}"
+                    f"the certificate {self.path / files.CERTIFICATE} is not for {self.name!r}"
                 )
             # When an identity gets a new certificate key, it also gets a new decryption key,
             # because a thief may have the old one. So we reload those keys too.

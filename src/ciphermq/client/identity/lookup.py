@@ -51,7 +51,7 @@ def find(selector: str | None, home: Path) -> Path:
     names = ", ".join(dict.fromkeys(path.name for path in known(home)))
     raise IdentityNotFound(
         f"no identity {selector!r}: looked in {looked}. "
-        + (f"Those here are {names}. " if names else "")
+        + (f"The identities here are {names}. " if names else "")
         + "If it is in another deployment, use --home DIR or set CIPHERMQ_HOME"
         + _how_to_make(selector, home)
     )

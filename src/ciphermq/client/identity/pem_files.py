@@ -50,8 +50,8 @@ def bundle_of(
     found = [one for one in [*trusted, *above] if _issued(own, one)]
     if not found:
         raise CertificateError(
-            f"the certificate of {name!r} is of {own.issuer.rfc4514_string()!r}, whose own "
-            "certificate is not here: give it with --authority"
+            f"the certificate of {name!r} was issued by {own.issuer.rfc4514_string()!r}, and "
+            "that CA's own certificate is missing: give it with --authority"
         )
     issuer = found[0]
     if issuer not in trusted and not any(_issued(issuer, one) for one in trusted):

@@ -110,9 +110,9 @@ class KeyCache:
             cached = await self._cache.fetch(client)
         if cached.exposed:
             raise KeyRecordRevoked(
-                f"a revoked certificate has had the present key of the group {client!r}: nothing "
-                f"is sealed to it until {ids.group_owner(client)!r} has connected, or has run "
-                "`ciphermq groups renew`"
+                f"a member with a revoked certificate has the current key of the group {client!r}: "
+                f"nothing can be sent to the group until its owner, {ids.group_owner(client)!r}, "
+                "has connected, or has run `ciphermq groups renew`"
             )
         return cached
 

@@ -120,4 +120,4 @@ def _timestamp(at: object) -> int:
 def _milliseconds(delay: float) -> int:
     if 0 <= delay * 1000 < float("inf"):
         return round(delay * 1000)
-    raise UsageError(f"a delay is a number of seconds from 0 on, not {delay!r}")
+    raise UsageError(f"a delay is a number of seconds, 0 or more, not {delay!r}")

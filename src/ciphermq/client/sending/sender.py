@@ -618,8 +618,8 @@ class Sender:
                     self._check_open()
         except TimeoutError:
             raise self._timeout_error(
-                f"no capacity for another message within {self._timeout:g} s, while "
-                f"{self._batcher.count} wait"
+                f"the sender's buffer stayed full for {self._timeout:g} s, with "
+                f"{self._batcher.count} messages waiting"
             ) from None
 
     def _full(self, size: int) -> bool:

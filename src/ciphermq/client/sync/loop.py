@@ -151,7 +151,7 @@ class Loop:
             work.close()
             raise UsageError(
                 "this was called in the client's own thread (by a `progress` function, or by the "
-                "garbage collector), where it would wait for itself: call it from another"
+                "garbage collector), where it would wait for itself: call it from another thread"
             )
         return self._hand_over(work, _BlockingCall).result()
 
