@@ -110,7 +110,7 @@ class ClientContext:
         broker's refusal would. Raises a `TokenError` if the identity's hardware token can't be
         used. A token that is merely unavailable causes only a warning.
         """
-        if not await in_thread(self._must_recover):
+        if not await in_thread(self._must_renew_expired):
             await in_thread(self._check_certificate)
         if not self.identity.told:
             self.warn()
@@ -204,7 +204,7 @@ class ClientContext:
     # --- connecting -----------------------------------------------------------------------------
 
     async def _open(self) -> BrokerConnection:
-        if self.identity.verifier.renews and await in_thread(self._must_recover):
+        if self.identity.verifier.renews and await in_thread(self._must_renew_expired):
             await self.renewal.recover(self.connection.url, self._link, self.timeouts.request)
             await in_thread(self.identity.check, now_ms())
         asked_ms = now_ms()
@@ -316,7 +316,7 @@ class ClientContext:
 
         return SelfRenewal(self.identity)
 
-    def _must_recover(self) -> bool:
+    def _must_renew_expired(self) -> bool:
         """Return whether the certificate has expired, and the client may still ask for another."""
         if not self.identity.verifier.renews or not self.renewal.has_expired():
             return False

@@ -436,10 +436,10 @@ class Groups:
                 return  # deleted while this task waited for the lock
             basis = await self._basis(name)
             is_due = anyway or not basis.settled or self._is_due(basis.record)
-            if is_due or await self._owes_secret(basis.record):
+            if is_due or await self._can_give_missing_secret(basis.record):
                 await self._publish(name, basis, partial(_clients, name), None)
 
-    async def _owes_secret(self, record: GroupRecord | None) -> bool:
+    async def _can_give_missing_secret(self, record: GroupRecord | None) -> bool:
         """Return whether a member still lacks the group's key, and now has a usable key to receive
         it.
         """

@@ -45,7 +45,7 @@ def schedule_of(context: ClientContext, groups: Groups) -> Schedule:
         ),
         Job("renew due groups", start, partial(_renew_due_groups, context, groups)),
         Job("renew groups", change | hourly, groups.keep),
-        Job("present certificate", hourly, partial(_present_renewed, context)),
+        Job("present certificate", hourly, partial(_reconnect_if_renewed, context)),
     ]
     if identity.settings.dedicated_issuer:
         jobs.append(Job("check broker's expiry", hourly, partial(_leave_expired_broker, context)))
@@ -100,7 +100,7 @@ async def _compare_clocks(context: ClientContext) -> None:
 
 async def _exchange_crls(context: ClientContext) -> None:
     connection = await context.connected()
-    await context.crls.hand_over(connection)
+    await context.crls.send_newer(connection)
     await context.crls.fetch(connection)
 
 
@@ -134,7 +134,7 @@ async def _renew_due_groups(context: ClientContext, groups: Groups) -> None:
     await groups.keep(starting=not connection.hello.awaits_records)
 
 
-async def _present_renewed(context: ClientContext) -> None:
+async def _reconnect_if_renewed(context: ClientContext) -> None:
     """Reconnect with a renewed certificate, so that the broker doesn't warn about the former one.
 
     A client that receives messages normally doesn't reconnect, because that could cause
@@ -143,8 +143,8 @@ async def _present_renewed(context: ClientContext) -> None:
     connection when its certificate expires.
     """
     identity, connection = context.identity, await context.connected()
-    told = context.registration.receives and not identity.settings.signs_on_token
-    needed = identity.verifier.dedicated or (identity.verifier.renews and not told)
+    record_shows_it = context.registration.receives and not identity.settings.signs_on_token
+    needed = identity.verifier.dedicated or (identity.verifier.renews and not record_shows_it)
     if needed and identity.certificate != context.presented:
         connection.replacing = True
         context.connection.replace(connection)
@@ -171,5 +171,5 @@ async def _leave_expired_broker(context: ClientContext) -> None:
 async def _publish_files(context: ClientContext) -> None:
     """Send the broker the new CRL and key record, after the identity's mount was updated."""
     context.maintenance.note_change()
-    await context.crls.hand_over(await context.connected())
+    await context.crls.send_newer(await context.connected())
     await context.registration.renew()

@@ -184,7 +184,7 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
     holders: set[str] = set()
     listed, answers = await _listing(connection)
     await _check_forgotten(authority, connection, run, _certificates(listed, answers))
-    requests = [each for each in listed if not _is_foreign(each, authority)]
+    requests = [each for each in listed if not _is_for_another_ca(each, authority)]
     for count, request in enumerate(requests, 1):
         if request not in run.outcomes:
             # The servers of a cluster share a database, so an earlier server may have listed the
@@ -254,7 +254,7 @@ def _certificates(requests: list[bytes], answers: list[bytes]) -> list[x509.Cert
     return found
 
 
-def _is_foreign(data: bytes, authority: Authority) -> bool:
+def _is_for_another_ca(data: bytes, authority: Authority) -> bool:
     """Return whether a renewal request is meant for another CA.
 
     That happens while one CA replaces another, and the broker trusts both.
@@ -283,7 +283,7 @@ async def _publish(connection: ShortConnection, outcome: RenewalOutcome) -> None
     )
 
 
-def _age(data: bytes) -> tuple[int, str]:
+def _oldest_first(data: bytes) -> tuple[int, str]:
     """Return a sort key that puts the oldest request first."""
     try:
         request = RenewalRequest.parse(data)
@@ -309,5 +309,5 @@ async def _listing(connection: ShortConnection) -> tuple[list[bytes], list[bytes
         if len(found) > MAX_RENEWAL_REQUESTS or size > 128 * limits.MIB or len(after) > 64:
             break
         if not after:
-            return sorted(found, key=_age), answers
+            return sorted(found, key=_oldest_first), answers
     raise ResourceLimit(f"this server has more than {MAX_RENEWAL_REQUESTS:,} requests")

@@ -83,7 +83,7 @@ class CrlUpdates:
         for der in ders:
             is_new |= await self._install(der, is_newest=der is ders[0])
         self._fetched = set(map(crl_digest, ders))
-        await self._hand_over_same_numbers(connection, ders)
+        await self._send_same_numbers(connection, ders)
         return is_new
 
     async def watch(self) -> None:
@@ -135,7 +135,7 @@ class CrlUpdates:
         if hello.crl_number > own or hello.crl_number == frames.LARGEST_NUMBER:
             await self.fetch(connection)
         if hello.takes_crls:
-            await self.hand_over(connection)
+            await self.send_newer(connection)
         elif 0 < hello.crl_number < min(own, frames.LARGEST_NUMBER):
             _log.warning(
                 "the broker has an older CRL than this client, and admits clients that were "
@@ -144,7 +144,7 @@ class CrlUpdates:
                 client=own,
             )
 
-    async def hand_over(self, connection: BrokerConnection) -> None:
+    async def send_newer(self, connection: BrokerConnection) -> None:
         """Send the broker each of our CRLs that is newer than the one it reported in its HELLO.
 
         A broker falls behind, for example, when it is restored from a backup.
@@ -154,7 +154,7 @@ class CrlUpdates:
             if crl.number > offered.get(crl.issuer_id, crl.number):
                 await self._put(connection, crl)
 
-    async def _hand_over_same_numbers(
+    async def _send_same_numbers(
         self, connection: BrokerConnection, theirs: Collection[bytes]
     ) -> None:
         """Send the broker each CRL that has the same number as the broker's, but other content.

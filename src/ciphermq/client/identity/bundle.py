@@ -70,10 +70,10 @@ _SECRET_PARTS: Final = {
 }
 _SEALING_KEY: Final = re.compile(rf"{layout.SEALING}/[0-9a-f]{{32}}\{sealing_keys.KEY_SUFFIX}")
 _GROUP: Final = re.compile(rf"{layout.GROUPS}/[A-Za-z0-9._-]{{1,64}}\{GROUP_SUFFIX}")
-_ALWAYS: Final = PUBLIC_PARTS.keys() - {layout.TLS_CERTIFICATE}
+_REQUIRED_PUBLIC_PARTS: Final = PUBLIC_PARTS.keys() - {layout.TLS_CERTIFICATE}
 _NEEDED: Final = {
-    "certificate": _ALWAYS,
-    "identity": {*_ALWAYS, f"{layout.SEALING}/{sealing_keys.STATE}"},
+    "certificate": _REQUIRED_PUBLIC_PARTS,
+    "identity": {*_REQUIRED_PUBLIC_PARTS, f"{layout.SEALING}/{sealing_keys.STATE}"},
 }
 
 

@@ -98,7 +98,9 @@ def create(
                 replace=replace,
                 only_connects=True,
             )
-        parts = _public_parts(authority, certificate, _scheduled(made.settings, rotation), second)
+        parts = _public_parts(
+            authority, certificate, _with_schedule(made.settings, rotation), second
+        )
         for part, data in parts.items():
             disk.write_file(directory / part, data, mode=disk.PUBLIC, replace=True)
     return certificate
@@ -197,7 +199,9 @@ def renew(path: Path, *, authority: Authority, now_ms: int) -> RenewedCertificat
     certificate = authority.issue_client(name, _own_public_key(path), now_ms=now_ms)
     second = None
     if (path / files.TLS_CERTIFICATE).exists():
-        key = _signable(files.read_certificate(path, files.TLS_CERTIFICATE).public_key(), name)
+        key = _checked_ec_key(
+            files.read_certificate(path, files.TLS_CERTIFICATE).public_key(), name
+        )
         second = authority.issue_client(name, key, now_ms=now_ms, only_connects=True)
     _write_public(path, authority, certificate, second)
     return RenewedCertificates(certificate, second)
@@ -216,12 +220,12 @@ def renew_elsewhere(name: str, *, authority: Authority, now_ms: int) -> RenewedC
             f"the CA never certified {name!r}: make it with `ciphermq identity add`, or on "
             "its own machine with `ciphermq identity request`"
         )
-    key = _signable(known[-1].certificate.public_key(), name)
+    key = _checked_ec_key(known[-1].certificate.public_key(), name)
     certificate = authority.issue_client(name, key, now_ms=now_ms)
     known_second = authority.newest(name, only_connects=True)
     second = None
     if known_second is not None:
-        tls_key = _signable(known_second.certificate.public_key(), name)
+        tls_key = _checked_ec_key(known_second.certificate.public_key(), name)
         second = authority.issue_client(name, tls_key, now_ms=now_ms, only_connects=True)
     return RenewedCertificates(certificate, second)
 
@@ -335,7 +339,7 @@ def install_certificate(
         certificate = _load(answered.files[files.CERTIFICATE])
         verifier = _check_certificate(certificate, settings, authorities, now_ms)
         new_key = certificate.public_key() != _own_public_key(path)
-        if new_key and not _requested(path, certificate):
+        if new_key and not _is_for_requested_key(path, certificate):
             raise CertificateError(
                 f"the answer is for another key than the one in {path}: make a new request with "
                 "`ciphermq identity request` and have that one signed"
@@ -348,7 +352,7 @@ def install_certificate(
         if not settings.url:
             offered = IdentitySettings.parse(answered.files[files.SETTINGS], "the answer")
             settings = msgspec.structs.replace(
-                _scheduled(settings, offered.rotation),
+                _with_schedule(settings, offered.rotation),
                 url=offered.url,
                 server_name=offered.server_name,
             )
@@ -366,14 +370,16 @@ def install_certificate(
     return certificate
 
 
-def _scheduled(settings: IdentitySettings, rotation: RotationSettings | None) -> IdentitySettings:
+def _with_schedule(
+    settings: IdentitySettings, rotation: RotationSettings | None
+) -> IdentitySettings:
     """Add a key rotation schedule, unless the identity has one or decrypts with a token."""
     if settings.rotation is not None or settings.custody == files.PKCS11:
         return settings
     return msgspec.structs.replace(settings, rotation=rotation)
 
 
-def _requested(path: Path, certificate: x509.Certificate) -> bool:
+def _is_for_requested_key(path: Path, certificate: x509.Certificate) -> bool:
     """Return whether `certificate` is for the key of the last request."""
     try:
         asked = load_request((path / files.REQUEST).read_bytes())
@@ -455,10 +461,10 @@ def _own_public_key(path: Path) -> ec.EllipticCurvePublicKey:
             key = load_request((path / files.REQUEST).read_bytes()).public_key()
     except (OSError, *names.UNREADABLE) as error:
         raise IdentityError(f"the public key of {path} can't be read: {error}") from error
-    return _signable(key, str(path))
+    return _checked_ec_key(key, str(path))
 
 
-def _signable(key: object, whose: str) -> ec.EllipticCurvePublicKey:
+def _checked_ec_key(key: object, whose: str) -> ec.EllipticCurvePublicKey:
     if not isinstance(key, ec.EllipticCurvePublicKey):
         raise CertificateError(f"the key of {whose} must be on P-256, P-384 or P-521")
     return key

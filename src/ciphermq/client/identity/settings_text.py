@@ -31,14 +31,14 @@ def edited(text: str, values: Mapping[str, Any], needed: Mapping[str, Any]) -> s
             kept = line if section in tables else header[2]
         elif setting:
             value = tables.get(section, {}).get(setting[2])
-            kept = setting[5] if value is None else f"{setting[1]}{_spell(value)}{setting[4]}"
+            kept = setting[5] if value is None else f"{setting[1]}{_to_toml(value)}{setting[4]}"
             missing.get(section, {}).pop(setting[2], None)
         lines = sections.setdefault(section, [])
         lines += [] if kept is None else [kept]
         if header or setting:
             ends[section] = len(lines)
     for name, table in missing.items():
-        added = [f"{key} = {_spell(value)}" for key, value in table.items()]
+        added = [f"{key} = {_to_toml(value)}" for key, value in table.items()]
         if name in sections:
             end = ends.get(name, len(sections[name]))
             sections[name][end:end] = added
@@ -58,6 +58,6 @@ def _tables(values: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     }
 
 
-def _spell(value: object) -> str:
+def _to_toml(value: object) -> str:
     # JSON and TOML have the same syntax for these values.
     return json.dumps(value, ensure_ascii=False)

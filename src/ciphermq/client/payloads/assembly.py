@@ -27,7 +27,9 @@ from ciphermq.errors import StoreError
 _COMPLETE: Final = ".payload"
 _UNFINISHED: Final = ".payload.part"
 _PRUNED_EVERY: Final = 3600.0
-_OURS: Final = re.compile(r"[A-Za-z0-9._-]{1,64}-[0-9a-f]{16}(-[0-9a-f]{8})?\.payload(\.part)?")
+_PAYLOAD_FILE_NAME: Final = re.compile(
+    r"[A-Za-z0-9._-]{1,64}-[0-9a-f]{16}(-[0-9a-f]{8})?\.payload(\.part)?"
+)
 """Matches the names of our payload files. The pattern is strict because the directory may also hold
 the user's files.
 """
@@ -244,7 +246,7 @@ def prune(directory: Path) -> None:
     if directory.is_dir():
         for path in directory.iterdir():
             with suppress(OSError):
-                if _OURS.fullmatch(path.name) and path.stat().st_mtime < before:
+                if _PAYLOAD_FILE_NAME.fullmatch(path.name) and path.stat().st_mtime < before:
                     _delete(path)
 
 

@@ -217,12 +217,12 @@ class KeyRetention:
     def _confirmed_ms(self) -> int:
         """Return a time that has certainly passed, unless both clocks are wrong in the same way."""
         self._follow_jump()
-        steady_ms, told_ms = self._steady(), clock.now_ms()
-        now_ms = min(steady_ms, told_ms)
+        steady_ms, wall_ms = self._steady(), clock.now_ms()
+        now_ms = min(steady_ms, wall_ms)
         if self._broker_agrees(now_ms):
             self._unconfirmed_ms = steady_ms - now_ms
         confirmed_ms = min(now_ms, steady_ms - self._unconfirmed_ms)
-        if told_ms - confirmed_ms > DAY_MS:
+        if wall_ms - confirmed_ms > DAY_MS:
             self._alert(
                 "sealing keys are deleted late: this machine's clock has jumped, or the broker's "
                 "doesn't confirm it. Set the clock that is wrong. A jump that both "
@@ -267,7 +267,7 @@ class KeyRetention:
         try:
             await self._replace_record()
             since_ms = 0 if keys.has_key_files else keys.first_day * DAY_MS
-            waiting = await oldest_waiting(context, self._may_open, since_ms)
+            waiting = await oldest_waiting(context, self._may_need_our_keys, since_ms)
         except CipherMQError as error:
             return [*holds, _KeyHold(0, f"the broker has not said what waits: {error}")]
         if waiting is not None:
@@ -292,7 +292,7 @@ class KeyRetention:
             return
         await context.register_key()
 
-    def _may_open(self, receiver: str) -> bool:
+    def _may_need_our_keys(self, receiver: str) -> bool:
         return receiver == self._context.name or ids.group_owner(receiver) is not None
 
     def _alert(self, message: str, **fields: str) -> None:

@@ -25,7 +25,7 @@ headers (`MAX_PROPERTIES`) for the application's own.
 """
 
 
-_AGAIN_MS: Final = limits.DAY * 1000
+_REPEAT_AFTER_MS: Final = limits.DAY * 1000
 
 _MAX_RECEIVERS: Final = 50_000
 """The most receivers to track. Forgetting a receiver is harmless: it just gets the CRL again."""
@@ -60,7 +60,7 @@ class _Forwarded:
 
     def is_due(self, now_ms: int) -> bool:
         following = self.batches + 1
-        return following.bit_count() == 1 or not 0 <= now_ms - self.last_ms < _AGAIN_MS
+        return following.bit_count() == 1 or not 0 <= now_ms - self.last_ms < _REPEAT_AFTER_MS
 
 
 class CrlForwarding:
