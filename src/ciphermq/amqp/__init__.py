@@ -1,4 +1,4 @@
-"""End-to-end encryption for programs that use RabbitMQ by pika, aio-pika or another client.
+"""End-to-end encryption for programs that use RabbitMQ through pika, aio-pika or another client.
 
 ::
 

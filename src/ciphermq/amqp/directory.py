@@ -1,4 +1,7 @@
-"""Verifies and caches the key records of clients and groups, whose source is not trusted."""
+"""Verifies and caches the key records (signed public keys) of clients and groups.
+
+The records come from a folder, a web server or a broker, none of which is trusted.
+"""
 
 from __future__ import annotations
 
@@ -43,10 +46,13 @@ class _Known(NamedTuple):
     keyring: Keyring | None
     """The group's private keys if this identity is a member, and otherwise None."""
     certificates: tuple[int, ...]
-    """The serial numbers of all members' certificates that were given the group's current key."""
+    """The serial numbers of the member certificates that were given the group's current key."""
     fetched_ms: int
     state: object
-    """The value of `Directory.state` when the record was verified."""
+    """The value of `Directory.state` when the record was verified.
+
+    If that value changes, the record must be verified again.
+    """
 
 
 class Directory:
@@ -59,7 +65,7 @@ class Directory:
         self.generation = 0
         """A counter that grows when the identity's files or a cached group record change.
 
-        It is part of `state`.
+        The counter is part of `state`, so raising it invalidates the cached records and keys.
         """
         self.expiry = ExpiryWatch(identity, exported=not isinstance(source, BrokerRecords))
         self._source = source
@@ -72,17 +78,19 @@ class Directory:
     def state(self) -> object:
         """A value that changes whenever cached key records and keys must be verified again.
 
-        The value includes the CRLs themselves, because they can change without this directory's
-        knowledge. A client or another directory with the same identity can install them, and so can
-        the connection that fetches records from a broker.
+        The value includes the CRLs themselves, because they can change without this object's
+        knowledge. A client or another `Directory` with the same identity can install CRLs, and so
+        can the connection that fetches records from a broker.
         """
         return self.generation, self.identity.verifier.revocation_lists
 
     def refresh(self) -> None:
-        """Reload the identity's renewed files, install newer CRLs from the source, renew the
-        identity's exported record, and warn if its certificate or a CRL expires soon.
+        """Bring the identity's files, its CRLs and its published key record up to date.
 
-        Raises as `Identity.refresh` does. An unavailable source is only logged."""
+        This reloads renewed files, installs newer CRLs from the record source, and renews the
+        identity's own record there. It warns if the certificate or a CRL expires soon. It raises
+        the errors of `Identity.refresh`, but only logs that the source is unavailable.
+        """
         fault = self.identity.directory.state_warning()
         if fault and not self._state_failing:
             _log.error(fault, alert="state_directory")
@@ -90,8 +98,8 @@ class Directory:
         try:
             if self.identity.refresh():
                 self.generation += 1
-        # Even if the certificate can't be loaded (it may be half copied), revocations must take
-        # effect.
+        # Install newer CRLs even if the identity's certificate can't be loaded, for example because
+        # it is half copied. Revocations must take effect regardless.
         finally:
             self._install_crls()
             self.expiry.check_identity()
@@ -132,9 +140,8 @@ class Directory:
     def refresh_groups(self) -> None:
         """Fetch the records of the cached groups again, to notice when a member is removed.
 
-        The data keys, which encrypt the messages, are then replaced.
-
-        A failure is only logged, and the cached record stays valid for its usual time.
+        If a group has changed, `state` changes, so that the keys which encrypt messages are
+        replaced. A failure is only logged, and the cached record stays valid for its usual time.
         """
         for name, known in self._known.copy().items():
             try:
@@ -204,8 +211,8 @@ class Directory:
             try:
                 known = self._get(name)
             except KeyRecordError:
-                # RabbitMQ can deliver a message for any group here. An unusable record of a group
-                # that we don't belong to must not stop the consumer.
+                # RabbitMQ can deliver a message that is sealed for any group. So an unusable group
+                # record stops the consumer only if this identity may belong to that group.
                 if self._may_be_member(name):
                     raise
                 continue
@@ -241,8 +248,10 @@ class Directory:
             return keys.keyring
         keys.reload()  # another process with this identity may have created the key
         if ref.key_id not in keys.keyring and not keys.lost():
-            # If this machine has the newest registered key and has lost no key, the sender has
-            # invented the key id. Blame the message, so that the sender can't stop this consumer.
+            # The message is sealed to a key that this machine doesn't have. If the machine has the
+            # identity's newest published key and has lost none, then the key was invented by the
+            # sender or deleted on purpose. Raise an error that blames the message, so that a sender
+            # can't stop this consumer.
             newest = self._fetch(ref.client).key.key_id
             if newest in keys.keyring:
                 raise UnknownKey(
@@ -303,8 +312,8 @@ class Directory:
         former = self._known.get(name, found)
         self._known[name] = found
         if ids.group_owner(name) and (former.key, former.members) != (key, found.members):
-            # The group's key or members have changed. Replace the keys that encrypt messages,
-            # because a removed member can decrypt those in use.
+            # The group's key or members have changed. Have the keys that encrypt messages replaced,
+            # because a removed member knows the current ones.
             self.generation += 1
         return found
 

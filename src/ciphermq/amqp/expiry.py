@@ -21,10 +21,10 @@ from ciphermq.errors import KeyRecordExpired, KeyRecordMalformed, RevocationList
 from ciphermq.protocol import grouprecord, ids, keyrecord
 
 _REPEAT_MS: Final = limits.DAY * 1000
-"""How long until a warning is repeated."""
+"""The time until an expiry warning is repeated, in milliseconds."""
 
 _RECHECK_MS: Final = 3600 * 1000
-"""How long until a record that is far from its expiry is fetched again to check its dates."""
+"""The time between two checks of a key record that is far from its expiry, in milliseconds."""
 
 _log = get_logger("amqp")
 
@@ -39,7 +39,7 @@ class Expiry(NamedTuple):
     kind: str
     """``key_record``, ``revocation_list`` or ``certificate``."""
     name: str
-    """The client, the group, or the id of a CRL's CA."""
+    """The name of the client or the group. For a CRL, the id of its CA."""
     title: str
     """How a warning names the record, CRL or certificate, such as "the key record of 'bob'"."""
     end_ms: int
@@ -48,7 +48,7 @@ class Expiry(NamedTuple):
     remedy: str
 
     def warning(self, at_ms: int) -> str | None:
-        """Return a sentence with the remedy, or None if the expiry is not near."""
+        """Return a warning that says what to do, or None if the expiry is not near at `at_ms`."""
         ending = dates.ending(self.title, self.end_ms, self.notice_ms, at_ms)
         return ending and f"{ending}: {self.remedy}"
 
@@ -59,8 +59,9 @@ class ExpiryWatch:
     """
 
     def __init__(self, identity: Identity, *, exported: bool) -> None:
-        """`exported` is true if the records come from a folder or a web server, not from a
-        broker.
+        """Watch the certificate and CRLs of `identity`, and the key records that it uses.
+
+        `exported` is true if the key records come from a folder or a web server, not from a broker.
         """
         self._identity = identity
         self._exported = exported
@@ -143,8 +144,8 @@ class ExpiryWatch:
             self._warned_ms[subject] = now
             _log.warning(warning)
 
-    # The advice in the following methods is short, because AMQP cuts the reason for closing a
-    # channel to 255 bytes.
+    # The advice in the following methods must be short. It can become the reason for closing an
+    # AMQP channel, which is cut to 255 bytes.
 
     def _record_remedy(self, name: str) -> str:
         owner = ids.group_owner(name)

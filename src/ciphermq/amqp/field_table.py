@@ -1,6 +1,7 @@
 """Splits an AMQP field table into its fields, without decoding their values.
 
-The proxy loads this module even without sealing rules, so it imports nothing of the client.
+The proxy loads this module even if it encrypts no messages, so the module must not import
+CipherMQ's client.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The format of sealed AMQP messages: one data key for many messages, and one AES-GCM for each.
+"""The format of sealed AMQP messages, which are encrypted one by one with a shared AES-GCM key.
 
 ::
 
@@ -33,7 +33,8 @@ from ciphermq.errors import BatchError, BodyRefused, MalformedBatch, Unsupported
 AMQP_KEY_LIFETIME: Final = 900
 """How long, in seconds, a sender of sealed AMQP messages uses one encryption key (data key).
 
-A receiver that is removed from a rule elsewhere can keep reading for that long.
+A receiver that has lost its right to read the messages may still have the current key. So it can
+decrypt new messages for up to this long.
 """
 
 AMQP_KEY_MESSAGES: Final = 2**24
@@ -42,7 +43,7 @@ AMQP_KEY_MESSAGES: Final = 2**24
 AMQP_KEY_BATCH: Final = 64 * limits.KIB
 """Maximum size of the sealed batch that carries the messages' key to the receivers.
 
-With 32 receivers it has 40 KiB.
+For 32 receivers, that batch has 40 KiB.
 """
 
 
@@ -67,11 +68,14 @@ _KEY_ID_SIZE: Final = 16
 
 
 class MessageKey(NamedTuple):
-    """The AES-GCM key of many messages, derived from the sealed batch that each of them carries."""
+    """The AES-GCM key that encrypts many messages, and its id.
+
+    Each of those messages carries a sealed batch, from which receivers derive this key.
+    """
 
     cipher: AESGCM
     key_id: bytes
-    """The key's id, with which the id of each message under this key begins."""
+    """The key's id. It is the first part of the id of each message that this key encrypts."""
 
 
 def new_session_key(size: int) -> bytes:
@@ -99,7 +103,7 @@ class Plain(NamedTuple):
 
 
 class _Forks:
-    """Counts the forks that led to this process since this module was imported."""
+    """Counts how often the process has been forked, so that a child can detect an inherited key."""
 
     count = 0
 
@@ -135,7 +139,7 @@ class DataKey:
 
     @property
     def head(self) -> bytes:
-        """The prefix of every message under this key."""
+        """The bytes that begin every message that this key seals: a header and the sealed key."""
         return self._head
 
     def usable(self, now_ms: int) -> bool:
@@ -156,7 +160,8 @@ class DataKey:
             number = self._next
             self._next = number + 1
         if self._forks != _Forks.count:
-            # Parent and child would use one nonce for two messages, which reveals both.
+            # This key was made before a fork. If parent and child both used it, they could encrypt
+            # two messages with the same nonce, which would reveal both messages.
             raise RuntimeError("a key from before the fork can't seal")
         nonce = (now_ms & 0xFFFFFFFF).to_bytes(4, "big") + number.to_bytes(8, "big")
         plaintext = b"".join(
@@ -257,8 +262,9 @@ def route(exchange: bytes, routing_key: bytes) -> bytes:
 
 
 def without_chosen_part(name: str) -> str:
-    """Replace the parts that RabbitMQ generates in a queue name or reply address by placeholders.
-    In a pattern, only a wildcard matches a placeholder.
+    """Replace the random parts of a RabbitMQ-generated queue name or reply address by placeholders.
+
+    A placeholder is a NUL character, so that in a pattern only a wildcard matches it.
     """
     if name.startswith(SERVER_NAMED):
         return f"{SERVER_NAMED}\0"

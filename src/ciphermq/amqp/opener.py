@@ -40,23 +40,24 @@ from ciphermq.errors import (
 from ciphermq.protocol import envelope
 
 AMQP_KEY_SPAN: Final = 3600
-"""The most seconds by which a message may be younger than the key that encrypts it.
+"""The most seconds between the creation of an encryption key and a message that it seals.
 
-So a leaked key can't be used to forge messages with later times.
+Later messages are refused, so that a leaked key can't be used to forge new messages for ever.
 """
 
 AMQP_KNOWN_KEYS: Final = 1024
 """Maximum data keys (senders' AES keys) that a consumer caches for a queue.
 
-Each takes 2 KiB or more.
+Each key takes 2 KiB or more.
 """
 
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 _SPAN_MS: Final = AMQP_KEY_SPAN * 1000
 _MAX_WARNED: Final = 64
-"""The most other queues for which an opener warns that it has accepted their messages. A
-dead-letter queue can serve many queues.
+"""The most warnings that an opener logs about messages that were addressed to other queues.
+
+There is one warning for each such queue, and a dead-letter queue can serve many queues.
 """
 
 _log = get_logger("amqp")
@@ -85,13 +86,17 @@ class ReceivedAmqp(NamedTuple):
     A sealed message also has CipherMQ's headers ``x-ciphermq-id`` and ``x-ciphermq-sender``.
     """
     id: str
-    """An id that only duplicates share, even across senders. Empty if the message was not
-    sealed.
+    """The message's id. Only duplicates share it, even across senders.
+
+    It is empty if the message was not sealed.
     """
     sender: str
     """The publisher's client id. Empty if the message was not sealed."""
     exchange: str
-    """The exchange and the routing key are those that the sender has sealed."""
+    """The exchange that the publisher named inside the encrypted message.
+
+    The same holds for `routing_key`. For an unsealed message, both are what RabbitMQ reported.
+    """
     routing_key: str
 
 
@@ -101,7 +106,7 @@ class OpenedEncoded(NamedTuple):
     content: bytes
     properties: bytes
     route: bytes
-    """The exchange and the routing key that the sender has sealed: see `amqp_format.route`."""
+    """The exchange and routing key that the sender encrypted, as two AMQP short strings."""
 
 
 class KnownKey(NamedTuple):
@@ -114,16 +119,18 @@ class KnownKey(NamedTuple):
     """The sender's signing key if messages under this data key are signed, and otherwise None."""
     created_ms: int
     added: bytes
-    """Encoded headers to add to each delivery: the sender's header, and the start of the id
-    header.
+    """Encoded headers that are added to each message that is opened with this key.
+
+    They are ``x-ciphermq-sender``, and ``x-ciphermq-id`` without the message's number.
     """
 
 
 class _KeyCache:
     """The data keys (senders' AES keys) verified under the current CRLs and key records.
 
-    When those change (see `Directory.state`), the whole cache is replaced. So a thread whose checks
-    began before a revocation adds its key only to the old cache.
+    When a CRL or a key record changes (see `Directory.state`), a new cache object replaces this
+    one. A thread that began to verify a key before a revocation then adds that key only to the old
+    cache, which is no longer used.
     """
 
     __slots__ = ("expires", "keys", "last", "state")
@@ -136,7 +143,7 @@ class _KeyCache:
 
 
 class AmqpOpener:
-    """Opens the messages of one RabbitMQ queue, or of several with the same rule.
+    """Verifies and decrypts the messages of a RabbitMQ queue, or of several with equal settings.
 
     A publisher encrypts many messages with one data key. The first message under each such key
     needs the identity's private key, and perhaps key records from their source. Each further one
@@ -144,7 +151,7 @@ class AmqpOpener:
 
     Args:
         identity: The consumer's identity, its name, or its directory.
-        rules: The names of the publish rules whose messages are accepted.
+        rules: The rule names to accept. A publisher gives such a name to its `AmqpSealer`.
         senders: The clients and groups that may send them.
         keys: Where key records come from: a directory, an `https://` or `http://` address, or a
             broker's URL.
@@ -276,8 +283,8 @@ class AmqpOpener:
     def knows(self, head: bytes, known: KnownKey) -> bool:
         """Internal: check that a data key (a sender's AES key) is still in the cache.
 
-        `known` is the key that `find` returned for `head`. Returns whether `find` would return it
-        again.
+        `known` is the key that `find` returned for a message that begins with the bytes `head`.
+        Returns whether `find` would return that key again.
         """
         cache = self._cache
         return not self._is_stale(cache) and cache.keys.get(head) is known
@@ -395,8 +402,10 @@ class AmqpOpener:
             )
 
     def _note_moved(self, route: bytes, reported: bytes) -> bytes:
-        """Return the headers for a message that RabbitMQ reports with another route than its sender
-        named. Raises `MessageMoved` if `unchanged` forbids that.
+        """Return headers that give the exchange and routing key that RabbitMQ has `reported`.
+
+        This is called if they differ from `route`, which the sender sealed into the message. With
+        the option `unchanged`, it raises `MessageMoved` instead.
         """
         sealed, delivered = amqp_format.split_route(route), amqp_format.split_route(reported)
         if self._unchanged:
@@ -425,7 +434,8 @@ class AmqpOpener:
     def _check(self, known: KnownKey, sent: int) -> None:
         now = now_ms()
         if not -_SKEW_MS <= sent - known.created_ms <= _SPAN_MS:
-            # An attacker who obtained the key after its use may have written this message.
+            # The message is dated outside the period in which its sender used this key. An attacker
+            # who obtained the key later may have forged the message.
             raise BatchTooOld("the message's time is not one at which its data key was in use")
         if sent > now + _SKEW_MS:
             raise BatchFromTheFuture(
@@ -443,8 +453,9 @@ class AmqpOpener:
 
 
 def _route_part(name: str | bytes) -> bytes:
-    """Encode an exchange or a routing key as a short string. pika passes bytes for invalid
-    UTF-8.
+    """Encode an exchange or a routing key as an AMQP short string.
+
+    `name` may be bytes, because pika returns bytes for a name that is not valid UTF-8.
     """
     data = name.encode(errors="surrogateescape") if isinstance(name, str) else name
     data = data[:255]

@@ -18,14 +18,16 @@ from ciphermq.amqp.property_values import DEPTH_LIMIT, flag_of, from_encoded, to
 from ciphermq.errors import AmqpFault, BodyRefused, UsageError
 
 CONTENT_TYPE: Final = "application/vnd.ciphermq.amqp"
-"""The readable content type of every sealed message."""
+"""The content type that RabbitMQ sees on every sealed message. The real one is encrypted."""
 
 ID: Final = b"x-ciphermq-id"
 SENDER: Final = b"x-ciphermq-sender"
 REASON: Final = b"x-ciphermq-reason"
 UNPROVED: Final = b"x-ciphermq-unproved"
-"""A header that lists, joined by commas, the values that RabbitMQ's message interceptors (a broker
-setting) have added to a delivery, such as a timestamp. The seal doesn't cover them.
+"""The header that names the values of a delivery that RabbitMQ added, and that are not verified.
+
+RabbitMQ can be configured to add values such as a timestamp to each message (with "message
+interceptors"). The sender's seal doesn't cover them. The names are joined by commas.
 """
 _OWN: Final = re.compile(rb"x-ciphermq-", re.IGNORECASE)
 """The prefix of headers that only the program which opens a message may set. It is matched in any
@@ -46,13 +48,15 @@ _REPORTED: Final = re.compile(
 republishes a message, they are also sent unencrypted, because RabbitMQ uses them to detect cycles.
 """
 _STAMPS: Final = frozenset({b"timestamp_in_ms", b"x-routed-by"})
-"""Headers that RabbitMQ's message interceptors (a broker setting) add, as they add a timestamp."""
+"""Headers that RabbitMQ can be configured to add to each message (by "message interceptors")."""
 _FILTER: Final = b"x-stream-filter-value"
 _SPECIAL: Final = re.compile(
     rb"x-(death|first-|last-|deliv|acqui|strea|recei|shove)|(?i:x-ciph)|BCC"
 )
-"""A quick test for whether an encoded table may contain a reserved header, which must not be passed
-from the sealed properties to the consumer.
+"""A quick test of whether an encoded header table may contain a reserved header.
+
+Reserved headers are RabbitMQ's own, CipherMQ's own, and BCC. If a publisher has sealed one, it is
+normally removed before the consumer gets the message.
 """
 
 _CONTENT_TYPE: Final = 0x8000
@@ -73,7 +77,7 @@ _TABLE: Final = ord("F")
 _ARRAY: Final = ord("A")
 
 Values = dict[int, bytes]
-"""The encoded values of a property list, by flag."""
+"""The encoded value of each property that a message has, by the property's flag bit."""
 
 
 @lru_cache(1024)
@@ -156,9 +160,12 @@ def _steps(flags: int) -> tuple[int, ...]:
 
 
 _SEEN_OUTSIDE: Final = _REPLY_TO | _EXPIRATION | _USER_ID
-"""Properties that need special handling. A list with one of them must be split in full."""
+"""The properties that rule out the fast paths, because RabbitMQ may check or change them.
+
+A property list with one of them must be split into all its values.
+"""
 _BYTES: Final = _DELIVERY_MODE | _PRIORITY
-"""The one-byte properties, which follow the headers."""
+"""The flags of the one-byte properties, which directly follow the headers in a property list."""
 
 
 @lru_cache(64)
@@ -179,10 +186,10 @@ same properties.
 
 
 def outside(encoded: bytes, open_headers: frozenset[bytes] = WORKING_HEADERS) -> bytes:
-    """Return the published properties that RabbitMQ may read. Raises `ValueError` for any property
-    list that `delivered` would refuse.
+    """Return the part of the published properties that is also sent unencrypted, for RabbitMQ.
 
-    `open_headers` names the headers that stay readable.
+    `open_headers` names the headers that are included. Raises `ValueError` for any property list
+    that `delivered` would refuse.
     """
     if len(encoded) <= _SMALL:
         return _outside_small(encoded, open_headers)
@@ -201,8 +208,8 @@ def _outside(encoded: bytes, open_headers: frozenset[bytes]) -> bytes:
         if flag & _OUTSIDE:
             values[flag] = value
         elif flag == _REPLY_TO:
-            # RabbitMQ replaces the direct reply address by the connection's own address. It can do
-            # that only if the property is readable.
+            # Send `reply_to` unencrypted only if it is ``amq.rabbitmq.reply-to``. RabbitMQ must be
+            # able to read that value, to replace it by the connection's own reply address.
             if value[1:] == _DIRECT_REPLY:
                 values[flag] = value
         elif flag == _HEADERS:
@@ -229,8 +236,9 @@ message. The key says which of the delivery mode and the priority are set.
 
 @lru_cache(1024)
 def _reports_nothing(outer: bytes) -> bool:
-    """Return whether the unencrypted properties hold nothing that must be passed to the
-    consumer.
+    """Return whether a delivery's unencrypted properties hold nothing for the consumer.
+
+    If so, the consumer's properties can be built from the sealed ones alone.
     """
     try:
         return not split(outer).keys() & {_HEADERS, _REPLY_TO, _TIMESTAMP, _USER_ID}
@@ -239,9 +247,10 @@ def _reports_nothing(outer: bytes) -> bool:
 
 
 def _in_parts(sealed: bytes) -> tuple[bytes, bytes, bytes] | None:
-    """Split a sealed property list into the part before its headers, the headers, and the part
-    after them. Return None if the list must be split in full, because some value must come from
-    RabbitMQ. Raises `ValueError`.
+    """Split a sealed property list into three parts: before, within and after its header table.
+
+    This is the fast path of `delivered`. Return None if it doesn't apply, because the list has a
+    reserved header or a property that RabbitMQ may change. Raises `ValueError`.
     """
     start, end = _layout(sealed)
     flags = sealed[0] << 8 | sealed[1]
@@ -256,10 +265,11 @@ _small_in_parts: Final = lru_cache(1024)(_in_parts)
 
 
 def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
-    """Return a consumer's properties: the sealed ones, the `added` header fields, and the values
-    from `outer` that only RabbitMQ knows.
+    """Return the encoded properties that a consumer gets with an opened message.
 
-    Raises `BodyRefused` for a malformed sealed list, which might crash a client library.
+    They combine the publisher's `sealed` properties, the encoded headers in `added`, and the values
+    that RabbitMQ has set in the unencrypted properties `outer`. Raises `BodyRefused` for a
+    malformed list, which might crash a client library.
     """
     try:
         parts = _small_in_parts(sealed) if len(sealed) <= _SMALL else _in_parts(sealed)
@@ -299,7 +309,8 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
         # RabbitMQ has validated only the unencrypted user id. So drop a sealed one that differs.
         values.pop(_USER_ID, None)
     if _EXPIRATION in values and _EXPIRATION not in reports:
-        # RabbitMQ removes the expiration from dead letters, so that they don't expire again.
+        # RabbitMQ removes the expiration from a dead letter, so that it doesn't expire again. So
+        # remove the sealed copy of the expiration too.
         del values[_EXPIRATION]
     if values.get(_REPLY_TO, b"")[1:] == _DIRECT_REPLY:
         address = reports.get(_REPLY_TO, b"")
@@ -311,8 +322,9 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
 def _reported(outer: bytes, sealed: bytes) -> tuple[bytes, list[str]]:
     """Select the headers that RabbitMQ has set in the unencrypted table `outer`, for the consumer.
 
-    Return them encoded, together with the names of those that are in `_STAMPS`. A header is left
-    out if the publisher's `sealed` table has one of the same name. Raises `ValueError`.
+    Return the selected headers in encoded form. Also return the names of those among them that are
+    in `_STAMPS`. A header is left out if the publisher's `sealed` table has one of the same name.
+    Raises `ValueError`.
     """
     check_table(outer)
     found = {f.name: f for f in _fields(outer) if f.name in _STAMPS or _REPORTED.fullmatch(f.name)}
@@ -459,8 +471,11 @@ def encode(properties: Mapping[str, Any]) -> bytes:
 
 
 def encode_delivered(properties: Mapping[str, Any]) -> bytes:
-    """Encode what RabbitMQ has delivered. An unknown name raises `UsageError`. An invalid value is
-    the message's fault, and raises `BodyRefused`."""
+    """Encode the properties of a message that RabbitMQ has delivered.
+
+    An unknown property name is the caller's fault, and raises `UsageError`. An invalid value is the
+    message's fault, and raises `BodyRefused`.
+    """
     for name in properties:
         flag_of(name)
     try:

@@ -1,11 +1,12 @@
 """Where key records (signed public keys) come from: a folder, a web server, or a CipherMQ broker.
 
-No source is trusted, and none needs to be, because every record is signed by its owner. But a
-source can withhold a record, or serve an old one to a client that has never seen a newer one.
+No source needs to be trusted, because every record is signed by its owner. But a source can
+withhold a record, or serve an old one to a client that has never seen a newer one.
 
-A folder has ``NAME.pem`` for a client, ``OWNER/SECOND.pem`` for a group, and ``crl.pem``, the
-newest CRL. It may also have ``crl.postdated``, with CRLs that are dated in the future. Until that
-date, only their revocations count. A web server serves the same paths below its address.
+A folder has ``NAME.pem`` for a client, ``OWNER/NAME.pem`` for the group ``OWNER/NAME``, and
+``crl.pem``, the newest CRL. It may also have ``crl.postdated``, with CRLs that are dated in the
+future. Until that date, only their revocations count. A web server serves the same paths below its
+address.
 """
 
 from __future__ import annotations
@@ -98,14 +99,14 @@ class FolderRecords:
         self._folder = folder
 
     def record(self, name: str) -> bytes:
-        """See `RecordSource`."""
+        """Read the record of a client or group from ``NAME.pem``. See `RecordSource`."""
         path = self._folder / f"{name}.pem"
         if (text := self._read(path)) is None:
             raise UnknownReceiver(f"{name!r} has no key record here: put it into {path}")
         return _decoded(text, str(path))
 
     def revocation_lists(self) -> Sequence[bytes]:
-        """See `RecordSource`."""
+        """Read the CRLs in the folder. See `RecordSource`."""
         return _source_crls(lambda name: self._read(self._folder / name, _MAX_CRL_FILE))
 
     def renew_own_record(self, identity: Identity) -> bool:
@@ -121,8 +122,9 @@ class FolderRecords:
         # Check before locking, because an identity in a read-only directory can't take the lock.
         if record == self.record(identity.name):
             return False
-        # The workers of a proxy do this at the same time. Without the lock, an earlier version
-        # could overwrite a later one, which senders would then refuse as a rollback.
+        # Several workers of a proxy may renew the record at the same time. Without the lock, an
+        # earlier version could overwrite a later one, and senders would refuse the earlier version
+        # as a rollback.
         with sealing_keys.locked(identity.keys.directory):
             if not _supersedes(record, self.record(identity.name), identity):
                 return False
@@ -147,14 +149,14 @@ class WebRecords:
         self._address = address.rstrip("/")
 
     def record(self, name: str) -> bytes:
-        """See `RecordSource`."""
+        """Download the record of a client or group from ``NAME.pem``. See `RecordSource`."""
         url = f"{self._address}/{urllib.parse.quote(name)}.pem"
         if (text := self._read(url)) is None:
             raise UnknownReceiver(f"{name!r} has no key record at {url}")
         return _decoded(text, url)
 
     def revocation_lists(self) -> Sequence[bytes]:
-        """See `RecordSource`."""
+        """Download the CRLs from the web server. See `RecordSource`."""
         return _source_crls(lambda name: self._read(f"{self._address}/{name}", _MAX_CRL_FILE))
 
     def _read(self, url: str, max_size: int = limits.MAX_GROUP_FILE) -> bytes | None:
@@ -182,7 +184,7 @@ class BrokerRecords:
         self._identity = identity
 
     def record(self, name: str) -> bytes:
-        """See `RecordSource`."""
+        """Ask the broker for the record of a client or group. See `RecordSource`."""
 
         async def ask(client: Client) -> bytes:
             try:
@@ -194,7 +196,7 @@ class BrokerRecords:
         return self._connected(ask)
 
     def revocation_lists(self) -> Sequence[bytes]:
-        """See `RecordSource`. This also keeps the identity's own record registered."""
+        """Ask the broker for its CRLs, and register the identity's own key record there."""
 
         async def ask(client: Client) -> list[bytes]:
             await client.register_key()
@@ -242,8 +244,9 @@ def export_records(identity: Identity, folder: Path) -> list[Path]:
 def _supersedes(record: bytes, exported: bytes, identity: Identity) -> bool:
     """Return whether the identity's `record` should replace the `exported` one.
 
-    Another machine may have a copy of the identity with a later certificate or a newer key. Its
-    record must stay, or senders would return to a key that may have been replaced after a theft.
+    Another machine may have a copy of the identity with a later certificate or a newer key. That
+    machine's record must stay, or senders would return to a key that may have been replaced after a
+    theft.
     """
     new, old = keyrecord.parse(record).record, keyrecord.parse(exported).record
     if new.version <= old.version or new.not_after_ms < old.not_after_ms:
@@ -259,8 +262,9 @@ def _check_same_ca(identity: Identity, path: Path) -> None:
         signed = keyrecord.parse(_decoded(path.read_bytes(), str(path)))
         identity.verifier.check_signer(signed.chain, now, now)
     except UntrustedSender as error:
-        # A subclass means that the record's certificate is from our own CA, but has expired, is
-        # revoked or may not sign. Such a record may be replaced.
+        # `UntrustedSender` itself means that another CA issued the record's certificate, so the
+        # record belongs to another client. A subclass means that our own CA issued the certificate,
+        # but that it has expired, is revoked or may not sign. Such a record may be replaced.
         if type(error) is UntrustedSender:
             raise UsageError(
                 f"{path} belongs to a client called {identity.name!r} that another CA has "
@@ -287,10 +291,14 @@ def _crls_of_others(identity: Identity, path: Path) -> list[bytes]:
 
 
 def _source_crls(read: Callable[[str], bytes | None]) -> Sequence[bytes]:
-    """Return a source's CRLs, the postdated ones last. `read` returns the content of a file."""
+    """Return a source's CRLs, with those that are dated in the future last.
+
+    `read` returns the content of the source's file of a given name, or None if there is no such
+    file.
+    """
     found = list(_published_crls(read(CRL_FILE)))
-    # The file of postdated CRLs rarely exists, and some web servers answer 403 for a missing file.
-    # So ignore errors.
+    # The file for CRLs that are dated in the future rarely exists, and some web servers answer 403
+    # for a missing file. So ignore errors.
     with suppress(CipherMQError):
         found += _crls_in(read(_POSTDATED_FILE))
     return tuple(found)

@@ -37,8 +37,9 @@ The old key is used meanwhile.
 """
 
 AMQP_FORMER_KEYS: Final = 6
-"""How many of its previous encryption keys a sender keeps, to open messages that RabbitMQ
-returns.
+"""How many of its previous encryption keys a sender keeps.
+
+The sender needs them to decrypt its own messages when RabbitMQ returns them as unroutable.
 """
 
 
@@ -46,7 +47,8 @@ RULE_HEADER: Final = "rule"
 VHOST_HEADER: Final = "vhost"
 """The names of two headers in the sealed batch that carries the messages' key.
 
-They bind that key to the name of the publisher's rule and to the virtual host.
+The headers hold the `rule` and `vhost` arguments of `AmqpSealer`. A consumer refuses the key unless
+it accepts both values.
 """
 
 _log = get_logger("amqp")
@@ -71,11 +73,14 @@ class SealedMessage(NamedTuple):
 class _Current(NamedTuple):
     key: DataKey
     state: object
-    """The value of `Directory.state` when the key was made."""
+    """The value of `Directory.state` when the key was made.
+
+    The value changes with the CRLs and key records, and the key must then be replaced.
+    """
 
 
 class AmqpSealer:
-    """Seals messages for RabbitMQ, for the same receivers and under one rule's name.
+    """Encrypts messages for a fixed set of receivers, before they are published to RabbitMQ.
 
     The messages are encrypted with a symmetric data key. The first message makes that key, for
     which the receivers' key records may have to be fetched. A program with an event loop can call
@@ -83,7 +88,7 @@ class AmqpSealer:
     in the background. Threads may share a sealer.
 
     Args:
-        rule: The name of the publish rule, which openers must list in their `rules`.
+        rule: A name for this kind of message. An `AmqpOpener` must list the name in its `rules`.
         identity: The publisher's identity, its name, or its directory.
         receivers: The client or group that can open the messages, or up to 32 of them.
         keys: Where key records come from: a directory, an `https://` or `http://` address, or a
@@ -169,7 +174,8 @@ class AmqpSealer:
         except ValueError as error:
             raise UsageError(f"this message can't be sent by AMQP: {error}") from error
         readable = property_list.decode(outer)
-        # Return the caller's own values, whose types its AMQP library can encode.
+        # For the headers that stay unencrypted, return the caller's original values and not the
+        # decoded ones. The caller's AMQP library is known to accept those types.
         if "headers" in readable:
             readable["headers"] = {
                 name: given["headers"].get(name, value)
@@ -206,15 +212,15 @@ class AmqpSealer:
             CipherMQError: The source of key records, or the identity's token, is unavailable.
         """
         with self._renewing:
-            # Many connections may ask at once. The first one makes the key, and the others then
-            # find it.
+            # Many threads may call `renew` at once. The first one makes the key, and the others get
+            # that key once they have the lock.
             return self.key or self._make_key()
 
     def seal_encoded(self, key: DataKey, route: bytes, properties: bytes, content: bytes) -> bytes:
         """Internal: seal a message whose parts are in AMQP's encoding.
 
-        `route`: the exchange and the routing key, as two short strings. Returns the sealed body.
-        Raises `ValueError`.
+        `route` holds the exchange and the routing key as two AMQP short strings. Returns the sealed
+        body. Raises `ValueError`.
         """
         sealed = key.seal(now_ms(), route, properties, content)
         if self._signed:
@@ -243,8 +249,9 @@ class AmqpSealer:
         identity = self._directory.identity
         created_ms = now_ms()
         identity.check(created_ms)
-        # The batch that carries the key must contain a message. This text explains the batch, in
-        # case a client ever mistakes the batch for an ordinary one.
+        # The key travels in a sealed batch, and a batch must contain at least one message. So
+        # include a text that says what the batch is, in case a client ever mistakes it for an
+        # ordinary batch.
         text = f"the data key of sealed AMQP messages under the rule {self.rule!r}".encode()
         headers = {RULE_HEADER: self.rule, VHOST_HEADER: self.vhost}
         session_key = secrets.token_bytes(SESSION_KEY_SIZE)

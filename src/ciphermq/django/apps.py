@@ -14,15 +14,16 @@ from ciphermq.django import cleanup, tables
 
 
 class CipherMQConfig(AppConfig):
-    """The app, whose label is ``ciphermq``."""
+    """The configuration of CipherMQ's Django app, whose label is ``ciphermq``."""
 
     name = "ciphermq.django"
     label = tables.APP_LABEL
     verbose_name = "CipherMQ"
 
     def ready(self) -> None:
-        # The test runner migrates just after it has switched to the test database. Disconnecting
-        # then makes CipherMQ's own connections switch too.
+        # Django's test runner migrates just after it has switched to the test database. Close
+        # CipherMQ's own database connections at that point, so that they reconnect to the test
+        # database.
         pre_migrate.connect(cleanup.disconnect, sender=self)
         post_migrate.connect(tables.after_migrate, sender=self)
         connection_created.connect(cleanup.install)
@@ -32,10 +33,10 @@ class CipherMQConfig(AppConfig):
 
 
 def _prepare_sqlite(connection: Any, **_: object) -> None:
-    """Prepare a connection to a SQLite file in which a service has run.
+    """Make Django's transactions wait for SQLite's write lock, if a service uses this file.
 
-    A service prepares its connections itself, but a management command may never import the
-    service's module.
+    A service does this for Django's connections itself, but a management command may never import
+    the service's module.
     """
     if connection.vendor != "sqlite":
         return

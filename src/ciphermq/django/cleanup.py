@@ -2,8 +2,8 @@
 
 Django's `flush`, which also ends each `TransactionTestCase`, empties only tables that have models.
 And PostgreSQL refuses to copy or drop a test database while one of CipherMQ's own connections is
-open. Django sends no signal before these steps, so this module wraps the methods of each
-connection.
+open. Django sends no signal before these steps, so this module wraps the methods that perform them,
+on each of Django's connections.
 """
 
 from __future__ import annotations
@@ -22,14 +22,18 @@ _OUR_TABLES: Final = {
     # application's messages.
     "postgresql": "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname = current_schema()"
     " AND tablename ~ '^ciphermq_(inbox|outbox|service)_' AND tablename !~ '_schema$'",
-    # Leave the relay's table alone: its single row is inserted only when the table is created.
+    # Don't empty the table `ciphermq_outbox_relay`. Its single row is inserted only when the table
+    # is created, so it would stay missing.
     "sqlite": "SELECT name FROM sqlite_master WHERE type = 'table'"
     " AND name REGEXP '^ciphermq_(inbox|outbox|service)_(?!schema$|relay$)'",
 }
 
 
 def install(connection: Any, **_: object) -> None:
-    """Wrap the methods of one of Django's connections. Idempotent."""
+    """Make flushing, cloning and dropping work with CipherMQ's tables on a Django `connection`.
+
+    A second call for the same connection does nothing.
+    """
     if connection.vendor not in _OUR_TABLES or "sql_flush" in vars(connection.ops):
         return
     connection.ops.sql_flush = partial(_sql_flush, connection, connection.ops.sql_flush)
@@ -39,7 +43,10 @@ def install(connection: Any, **_: object) -> None:
 
 
 def disconnect(**_: object) -> None:
-    """Close CipherMQ's own connections. Each reads Django's settings again when it is next used."""
+    """Close CipherMQ's own database connections.
+
+    Each connection reads Django's settings again when it is next used.
+    """
     close_all()
 
 
@@ -56,8 +63,8 @@ def _sql_flush(
     tables: Sequence[str],
     **options: Any,
 ) -> object:
-    # An application may call this method to empty only some of its tables, and must then keep its
-    # messages. So add our tables only if all of Django's are being emptied.
+    # An application may call `sql_flush` to empty only some of its tables, and its messages must
+    # then stay. So add CipherMQ's tables only if all of Django's tables are being emptied.
     introspection = connection.introspection
     everything = introspection.django_table_names(only_existing=True, include_views=False)
     if router.allow_migrate(connection.alias, APP_LABEL) and set(tables) == set(everything):

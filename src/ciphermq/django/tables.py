@@ -1,4 +1,4 @@
-"""Creates the tables of Outbox, Inbox and Service, or takes over those that exist."""
+"""Creates the tables of Outbox, Inbox and Service in a Django project, or upgrades them."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ _TABLE_SETS: Final = (OUTBOX_TABLES, INBOX_TABLES, SERVICE_TABLES)
 
 
 def belong_in(connection: Any) -> bool:
-    """Whether this database gets the tables. The project's routers can exclude it."""
+    """Return whether CipherMQ's tables belong in the database of a Django `connection`.
+
+    They do if it is PostgreSQL, unless the project's database routers exclude it.
+    """
     is_postgres = connection.vendor == "postgresql"
     return bool(is_postgres and router.allow_migrate(connection.alias, APP_LABEL))
 
 
 class UpdateTables(Operation):
-    """Does what `create_tables` does, on the migration's connection."""
+    """A migration operation that creates or upgrades CipherMQ's tables."""
 
     def describe(self) -> str:
         return "Create or upgrade the tables of Outbox, Inbox and Service"
@@ -42,7 +45,10 @@ class UpdateTables(Operation):
             _update(connection, _migrations(connection))
 
     def database_backwards(self, app_label: str, schema_editor: Any, *states: object) -> None:
-        """Keep the tables. Without them, messages would be lost or handled twice."""
+        """Keep the tables when the migration is reversed.
+
+        Dropping them would lose unsent messages, and let received ones be handled twice.
+        """
 
 
 def after_migrate(using: str, plan: object = None, **_: object) -> None:
@@ -76,9 +82,10 @@ def _update(connection: Any, migrations: Any) -> None:
         for operation in getattr(outer, "database_operations", [outer])
     ]
     for tables in _TABLE_SETS:
-        # A project that is older than this app runs `schema_sql()` in a migration of its own. In a
-        # new database, such as a test database, that migration would fail if the tables already
-        # existed. So leave them to it while it is pending.
+        # A project that used CipherMQ before this Django app existed creates the tables in a
+        # migration of its own, with `schema_sql()`. In a new database, such as a test database,
+        # that migration would fail if the tables already existed. So don't create them while such a
+        # migration is pending.
         if not any(f"CREATE TABLE ciphermq_{tables.name}_schema" in sql for sql in pending):
             with transaction.atomic(connection.alias):
                 ApplicationSide(tables).create_tables(connection)

@@ -15,14 +15,15 @@ from ciphermq.testing import InlineBroker
 
 
 class InlineRunner(DiscoverRunner):
-    """Django's runner inside an `InlineBroker`. A project's own runner can inherit from it."""
+    """Django's test runner, with an `InlineBroker` active. A project's runner can subclass it."""
 
     def run_tests(self, *args: Any, **kwargs: Any) -> Any:
         with InlineBroker():
             return super().run_tests(*args, **kwargs)
 
     def run_suite(self, suite: Any, **kwargs: Any) -> Any:
-        # A forked worker of `--parallel` inherits the broker, but a spawned one doesn't.
+        # With `--parallel`, a forked worker inherits the `InlineBroker`, but a spawned worker
+        # doesn't. So start one in each worker's set-up.
         if isinstance(suite, ParallelTestSuite):
             suite.process_setup_args = (suite.process_setup.__func__, *suite.process_setup_args)
             suite.process_setup = MethodType(_set_up_worker, suite)

@@ -1,2 +1,4 @@
-"""The AMQP 0.9.1 proxy: routes each virtual host to its broker or farm. It needs no CipherMQ
-server."""
+"""The AMQP 0.9.1 proxy, which routes each virtual host to a broker or a group of brokers (a farm).
+
+The proxy needs no CipherMQ server.
+"""

@@ -28,20 +28,24 @@ PROXY_ACCEPT_PAUSE: Final = 1.0
 class Acceptor:
     """Accepts new connections as long as there are descriptors for them.
 
-    A session needs two descriptors. At `most` sessions, or when the process or the machine has no
-    descriptors left, accepting pauses. New connections wait in the kernel, and existing sessions
-    are not affected.
+    A session needs two descriptors. Accepting pauses when the number of sessions reaches the
+    argument `most`, or when the process or the machine has no descriptors left. New connections
+    wait in the kernel, and existing sessions are not affected.
     """
 
     def __init__(self, on_accept: OnAccept, held: Callable[[], int], most: int) -> None:
-        """`held` returns the current number of sessions."""
+        """Call `on_accept` with each new connection, while `held()` is below `most`.
+
+        `held` returns the current number of sessions.
+        """
         self._on_accept = on_accept
         self._held = held
         self._most = most
         self._loop = asyncio.get_running_loop()
         self._sockets: dict[Listener, list[socket.socket]] = {}
         self._resume: asyncio.TimerHandle | None = None
-        # A spare descriptor. When descriptors run out, closing it lets the worker open one more.
+        # Keep one file descriptor in reserve. When descriptors run out, `_pause` closes it, so that
+        # the worker can still open one file.
         self._spare: int | None = os.open(os.devnull, os.O_RDONLY)
         self.refused = 0
         """How often accepting has paused."""

@@ -1,4 +1,4 @@
-"""All changes of a configuration, as values that can be sent between processes.
+"""The changes that can be made to the proxy's configuration, as values sent between processes.
 
 ``change.apply(configuration)`` returns the next configuration, or raises `ProxyError` with a
 message for the operator; it has no side effects. The supervisor applies a change to its own copy
@@ -94,8 +94,10 @@ class OneChange(msgspec.Struct, frozen=True, tag=True):
     """Base class of changes. The class name is the tag on the wire."""
 
     rereads: ClassVar[bool] = False
-    """Whether to read files again even if the configuration stays the same, since their content may
-    have changed (a renewed certificate)."""
+    """Whether the change makes the proxy read its files again even if no setting has changed.
+
+    A file's content may have changed, as when a certificate is renewed.
+    """
 
     def apply(self, now: Configuration) -> Configuration:
         """Return the configuration that results from this change."""
@@ -181,7 +183,11 @@ class AddFarm(OneChange, frozen=True):
 
 
 class PartitionFarm(OneChange, frozen=True):
-    """Add a partition policy, which subdivides the tiers made by the farm's earlier policies."""
+    """Add a partition policy to a farm, to prefer some of its backends over others.
+
+    Each policy splits the backends into tiers, which are tried in order. A new policy subdivides
+    the tiers that the farm's earlier policies have made.
+    """
 
     name: str
     policy: str
@@ -208,7 +214,7 @@ class DeleteFarm(OneChange, frozen=True):
 
 
 class Map(OneChange, frozen=True):
-    """Set the target of a vhost's new sessions."""
+    """Set the backend or farm to which a vhost's new sessions go."""
 
     vhost: str
     target: Target
@@ -227,7 +233,7 @@ class Unmap(OneChange, frozen=True):
 
 
 class SetDefault(OneChange, frozen=True):
-    """Set the target of vhosts without a map; None removes it."""
+    """Set the backend or farm for vhosts that are not mapped to one. None removes that default."""
 
     target: Target | None
 
@@ -341,7 +347,10 @@ class ResetTls(OneChange, frozen=True):
 
 
 class SetCiphers(OneChange, frozen=True):
-    """Set the cipher suites that a side allows for TLS 1.2, in OpenSSL's format."""
+    """Set the TLS 1.2 cipher suites for clients (ingress) or brokers (egress).
+
+    `ciphers` is in OpenSSL's format.
+    """
 
     side: Side
     ciphers: str
@@ -449,8 +458,10 @@ class SetSealingIdentity(OneChange, frozen=True):
 
 
 class SetPublishRule(OneChange, frozen=True):
-    """Append a publish rule, or insert it `before` another. A rule with the same name is replaced
-    in place."""
+    """Add a rule for encrypting published messages, at the end or `before` the rule of that name.
+
+    Without `before`, an existing rule with the same name is replaced in its position.
+    """
 
     rule: PublishRule
     before: str = ""
@@ -478,8 +489,11 @@ class SetPublishRule(OneChange, frozen=True):
 
 
 class SetConsumeRule(OneChange, frozen=True):
-    """Add a consume rule, or replace the rule for the same queues in place. A new rule is appended,
-    unless an existing rule would shadow it; then it goes before that rule."""
+    """Add a rule for decrypting a queue's messages, or replace the rule with the same pattern.
+
+    The first matching rule counts. So if an existing rule matches all of the new rule's queues, the
+    new rule is inserted before it. Otherwise the new rule is appended.
+    """
 
     rule: ConsumeRule
 
@@ -495,7 +509,7 @@ class SetConsumeRule(OneChange, frozen=True):
 
 
 class DeletePublishRule(OneChange, frozen=True):
-    """Delete a publish rule."""
+    """Delete a rule for encrypting published messages."""
 
     name: str
 
@@ -508,7 +522,7 @@ class DeletePublishRule(OneChange, frozen=True):
 
 
 class DeleteConsumeRule(OneChange, frozen=True):
-    """Delete a consume rule."""
+    """Delete a rule for decrypting a queue's messages."""
 
     vhost: str
     queue: str
@@ -522,7 +536,7 @@ class DeleteConsumeRule(OneChange, frozen=True):
 
 
 class StopSealing(OneChange, frozen=True):
-    """Delete a virtual host's rules, and forward its messages unchanged."""
+    """Delete a virtual host's encryption rules, and forward its messages unchanged."""
 
     vhost: str
 
@@ -539,7 +553,7 @@ class StopSealing(OneChange, frozen=True):
 
 
 class RequireRules(OneChange, frozen=True):
-    """Require a rule for every publish in a virtual host, even while it has no rules."""
+    """Refuse publishes that match no encryption rule in a virtual host, even if it has no rules."""
 
     vhost: str
 
@@ -548,7 +562,7 @@ class RequireRules(OneChange, frozen=True):
 
 
 class SetSealingStrict(OneChange, frozen=True):
-    """Set whether sessions and consumers without a rule are refused."""
+    """Set whether to refuse sessions and consumers whose vhost or queue has no encryption rule."""
 
     strict: bool
 
@@ -557,7 +571,7 @@ class SetSealingStrict(OneChange, frozen=True):
 
 
 class SetSealingClient(OneChange, frozen=True):
-    """Allow or forbid remote clients with this certificate to use a virtual host."""
+    """Allow or forbid a certificate's name to use an encrypted virtual host from other machines."""
 
     vhost: str
     certificate: str
@@ -573,7 +587,7 @@ class SetSealingClient(OneChange, frozen=True):
 
 
 class SetOpenHeader(OneChange, frozen=True):
-    """Leave a header readable, or seal it."""
+    """Set whether a message header is also sent unencrypted, so that RabbitMQ can route by it."""
 
     name: str
     readable: bool
@@ -590,8 +604,11 @@ def _sealing(now: Configuration) -> SealingSettings:
 
 
 def _with_sealing(now: Configuration, vhost: str = "", **members: object) -> Configuration:
-    """Return the configuration with these sealing settings. If `vhost` is given, every publish
-    there needs a rule from now on, even after its last rule is deleted."""
+    """Return the configuration with the encryption settings in `members` replaced.
+
+    If `vhost` is given, every publish there must match a rule from now on, even after its last rule
+    is deleted.
+    """
     new = replace(_sealing(now), **members)
     if vhost and vhost not in new.only:
         new = replace(new, only=(*new.only, vhost))
@@ -600,7 +617,7 @@ def _with_sealing(now: Configuration, vhost: str = "", **members: object) -> Con
 
 
 def check_sealing(settings: SealingSettings) -> None:
-    """Raise `ProxyError` for rules that can't work."""
+    """Raise `ProxyError` if the encryption rules have no identity to use, or have invalid names."""
     if (settings.publish or settings.consume) and not (settings.identity and settings.keys):
         raise ProxyError("Rules need an identity first: SEAL IDENTITY directory keys.")
     check_names([rule.name for rule in settings.publish])
@@ -615,7 +632,7 @@ def check_sealing(settings: SealingSettings) -> None:
 
 
 class SetTimeout(OneChange, frozen=True):
-    """Set the timeout of a phase in seconds; None restores the default."""
+    """Set the timeout of one phase of a session, in seconds. None restores the default."""
 
     name: str
     seconds: float | None
@@ -694,5 +711,6 @@ class ReplaceAll(OneChange, frozen=True):
 if TYPE_CHECKING:
     Change = OneChange
 else:
-    # msgspec tells the classes of this union apart by their tags.
+    # At run time, `Change` is the union of all subclasses, so that msgspec can decode any of them
+    # by its tag.
     Change = reduce(or_, OneChange.__subclasses__())

@@ -1,7 +1,7 @@
 """The proxy's optional C accelerators, which `hatch_build.py` compiles at installation.
 
-Each has a Python equivalent, which runs when the accelerator is None. ``CIPHERMQ_PURE_PYTHON=1`` in
-the environment makes all of them None.
+An accelerator that is not available is None here, and its Python equivalent runs instead.
+``CIPHERMQ_PURE_PYTHON=1`` in the environment sets all accelerators to None.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ class Relay(Protocol):
     def __call__(self) -> None: ...
 
     def counts(self) -> tuple[int, int, int, int]:
-        """Return bytes, frames, reads, and the last Close or CloseOk method (0 if none)."""
+        """Return the numbers of bytes, frames and reads so far, and a method number.
+
+        The method number is that of the last Close or CloseOk, or 0 if there was none.
+        """
 
 
 MakeRelay = Callable[
@@ -58,8 +61,10 @@ relay: MakeRelay | None = _function("ciphermq.proxy.session._relay", "Relay")
 
 
 class Answers(Protocol):
-    """Answers the expected steps of a handshake (`_answers.c`). Call it when the socket is
-    readable."""
+    """Runs a handshake in C (`_answers.c`), as long as the peer sends the expected bytes.
+
+    Call the object whenever the socket is readable.
+    """
 
     def __call__(self) -> None: ...
 
@@ -80,4 +85,4 @@ answers: MakeAnswers | None = _function("ciphermq.proxy.session._answers", "Answ
 held: Callable[[], int] | None = _function("ciphermq.proxy.session._answers", "held")
 
 LANGUAGE: Final = "Python only" if step_over is None else "Python and C"
-"""The implementation, as ``ciphermq-proxy --version`` prints it."""
+"""Whether the C accelerators are in use, as the text that ``ciphermq-proxy --version`` prints."""

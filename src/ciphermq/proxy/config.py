@@ -81,8 +81,9 @@ def as_tables(configuration: Configuration) -> dict[str, Any]:
             del member["name"]
             member.pop("address", None)
     for name, farm in tables.get("farms", {}).items():
-        # msgspec omits a default only if the value is the very same object, and that can differ
-        # between processes. So always write the selector.
+        # msgspec omits a default value only if it is the very same object as the default. Whether
+        # it is can differ between processes, so always write the selector, to get the same output
+        # everywhere.
         tables["farms"][name] = {"selector": DEFAULT_SELECTOR, **farm}
     for vhost, target in tables.get("maps", {}).items():
         tables["maps"][vhost] = {target["kind"]: target["name"]}
@@ -118,7 +119,7 @@ _QUANTITIES: Final[Mapping[str, Callable[[str], float]]] = {
     r"timeouts\..+|sealing\.consume\.max_age": parse_duration,
     r"limits\.data_rate(_alarm)?\.(default|vhosts\..+)": parse_size,
 }
-"""The keys whose values may be text with a unit."""
+"""The parser for each configuration key (a pattern) that accepts a unit, as in "5m" or "10MB"."""
 
 
 def _with_numbers(value: Any, key: str = "") -> Any:
@@ -194,7 +195,10 @@ def check(configuration: Configuration) -> None:
 
 
 def dumps(configuration: Configuration) -> str:
-    """Return the configuration as TOML, without `HEAD`. Equal configurations give equal text."""
+    """Return the configuration as TOML, without the file's opening comment (`HEAD`).
+
+    Equal configurations give equal text.
+    """
     return "".join(_table((), as_tables(configuration))).lstrip("\n")
 
 
@@ -276,9 +280,10 @@ def load(path: Path, *, missing_ok: bool = False) -> Configuration:
 
 
 def _trust(status: os.stat_result) -> None:
-    """Refuse a configuration file that other users can write, since it decides where passwords go.
+    """Raise `ConfigError` if other users can write the configuration file.
 
-    The file is usually beside the control socket, in a directory that may be open to all users.
+    The file decides to which brokers the clients' passwords are sent. It is usually beside the
+    control socket, in a directory that may be open to all users.
     """
     if status.st_uid not in (0, os.geteuid()) or status.st_mode & stat.S_IWOTH:
         raise ConfigError(

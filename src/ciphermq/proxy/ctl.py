@@ -68,7 +68,7 @@ def run(program: str, arguments: list[str]) -> int:
         return _move(path, [*words[2:], *flags])
     if not old and len(words) == 4 and [word.lower() for word in words[:2]] == ["seal", "identity"]:
         words[2:] = _absolute_paths(words[2:])
-    # A single argument may be a whole command line, so it is not quoted.
+    # Don't quote a single argument, because it may be a whole command with several words.
     line = " ".join(words if old or len(words) == 1 else map(quote, words))
     if "\n" in line:
         sys.stderr.write("A command is one line.\n")
@@ -78,8 +78,10 @@ def run(program: str, arguments: list[str]) -> int:
 
 
 def _absolute_paths(places: list[str]) -> list[str]:
-    """Make the folders among `places` absolute if all of them exist relative to this process.
-    Otherwise the proxy resolves them against its own working directory."""
+    """Make the folder paths in `places` absolute, if all exist relative to our working directory.
+
+    Otherwise return them unchanged, and the proxy resolves them against its own working directory.
+    """
     import os.path  # importing pathlib would take several milliseconds
 
     if not all("://" in place or os.path.isdir(place) for place in places):  # noqa: PTH112
@@ -88,7 +90,7 @@ def _absolute_paths(places: list[str]) -> list[str]:
 
 
 def _move(path: str, words: list[str]) -> int:
-    """Replace this process with the migration program, which needs the installed packages."""
+    """Replace this process with the `vhost move` program, which needs the installed packages."""
     import os
 
     sys.stdout.flush()

@@ -36,7 +36,7 @@ async def drain_sessions(
 
 
 PROXY_DRAIN_STEP: Final = 0.1
-"""Interval between batches of Close methods when a drain is spread over time."""
+"""Seconds between two groups of sessions that get Close, when closing is spread over time."""
 
 
 def _spread(

@@ -16,7 +16,7 @@ class _Record(msgspec.Struct):
     failures: int
     until: float
     probe_until: float
-    """When the half-open probe times out; 0 if no session is probing."""
+    """When a session's trial connection to the backend times out, or 0 if there is no trial."""
     error: str
 
 
@@ -27,7 +27,7 @@ class BackendStatus(msgspec.Struct, frozen=True):
     failures: int = 0
     """Consecutive failures."""
     rest: float = 0.0
-    """Seconds of cool-down that remain."""
+    """The seconds for which the failed backend will still be avoided (its cool-down)."""
     error: str = ""
     """The text of the last failure."""
 
@@ -36,14 +36,22 @@ _HEALTHY = BackendStatus("healthy")
 
 
 PROXY_COOLDOWN_FIRST: Final = 1.0
-"""Cool-down after a backend's first failure. Each further failure doubles it."""
+"""Seconds for which sessions avoid a backend after its first failure (the cool-down).
+
+Each further failure doubles that time.
+"""
 
 PROXY_COOLDOWN_MAX: Final = 60.0
-"""Maximum cool-down, so that a backend is used within a minute of its recovery."""
+"""The most seconds for which sessions avoid a failed backend.
+
+So a backend is used again within a minute of its recovery.
+"""
 
 PROXY_PROBE: Final = 15.0
-"""How long one session may probe a half-open backend while the others avoid it. It exceeds the
-timeouts for connecting, TLS and Start together."""
+"""How long one session may test a backend that has failed, while other sessions avoid it.
+
+The time exceeds the sum of the timeouts for connecting, TLS and the broker's Start.
+"""
 
 
 class Health:
@@ -87,8 +95,10 @@ class Health:
         return 0.0 if record is None else record.until
 
     def begin_probe(self, name: str, now: float) -> None:
-        """Note that a session is about to probe a half-open backend, so that the others avoid
-        it."""
+        """Record that one session is about to test a backend whose cool-down is over.
+
+        Other sessions avoid the backend meanwhile.
+        """
         record = self.unhealthy.get(name)
         if record is not None and now >= record.until:
             record.probe_until = now + PROXY_PROBE

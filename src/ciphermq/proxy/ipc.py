@@ -36,8 +36,9 @@ PROXY_DESCRIPTORS: Final = 250
 _ANCILLARY: Final = socket.CMSG_SPACE(PROXY_DESCRIPTORS * array.array("i").itemsize)
 
 Handler = Callable[[Any, list[int]], Awaitable[Any]]
-"""A function that handles one message, and takes ownership of its descriptors. If the function
-raises a `CipherMQError`, the sender's request raises a `ProxyError`.
+"""A function that handles one message, and takes ownership of its descriptors.
+
+If the function raises a `CipherMQError`, the sending process gets a `ProxyError` from `ask`.
 """
 
 _log = get_logger("proxy.ipc")
@@ -81,8 +82,8 @@ class MessagePipe:
     ) -> None:
         """Use `sock`, which this object owns from now on.
 
-        `questions` is the type (a union) of the other side's messages. `on_lost` is called once,
-        when the other side has closed the connection; not after `close`.
+        `questions` is the type (a union) of the other side's messages. `on_lost` is called once if
+        the connection is lost, but not if this side calls `close`.
         """
         self._sock = sock
         self._questions = msgspec.msgpack.Decoder(questions)
@@ -151,10 +152,12 @@ class MessagePipe:
         whole = memoryview(_encoder.encode((number, kind, body)))
         size = PROXY_PACKET
         chunks = [whole[at : at + size] for at in range(0, len(whole), size)]
-        # If there are more descriptors than one packet may have, empty packets carry them first.
+        # The descriptors are sent first, in packets without data. There are several such packets if
+        # the descriptors don't fit into one.
         most = PROXY_DESCRIPTORS
         carried = [descriptors[at : at + most] for at in range(0, len(descriptors), most)]
-        # The kernel duplicates descriptors at sendmsg, so they must be open until then.
+        # The kernel duplicates the descriptors only when their packet is sent, so the caller must
+        # keep them open until then.
         for batch in carried:
             self._outgoing.append((_MORE, batch))
         for chunk in chunks[:-1]:
@@ -284,7 +287,10 @@ class MessagePipe:
 
 
 class WithDescriptors(NamedTuple):
-    """A handler's answer together with descriptors. The sender's `ask` gives both as a pair."""
+    """A handler's answer together with file descriptors.
+
+    In the requesting process, the future from `ask` gets both as a pair.
+    """
 
     answer: Any
     descriptors: Sequence[int]

@@ -16,7 +16,10 @@ PROXY_BUFFER: Final = 256 * KIB
 """Size of the read buffer, which all sessions of a worker share."""
 
 PROXY_SMALL_BUFFER: Final = 16 * KIB
-"""Size of a read while slow sessions have more than `PROXY_UNSENT_TOTAL` bytes unsent."""
+"""The size of a read while memory is short.
+
+That is the case while slow sessions have more than `PROXY_UNSENT_TOTAL` bytes unsent in all.
+"""
 
 PROXY_BROKER_TIMEOUT: Final = 5.0
 """Timeout for a broker's TLS handshake, Start and Tune. The proxy then tries the next broker."""
@@ -26,30 +29,42 @@ PROXY_STALL_TIMEOUT: Final = 60.0
 sooner."""
 
 MAX_PROXY_FARM: Final = 1024
-"""Maximum backends in a farm. They are all sorted for each session."""
+"""Maximum backends in a farm. The proxy may have to sort them all for each new session."""
 
 MAX_PROXY_LIMIT: Final = 2**53 - 1
-"""Maximum value of a limit: the largest integer that all JSON parsers represent exactly."""
+"""Maximum value of a connection or rate limit.
+
+It is the largest integer that all JSON parsers represent exactly.
+"""
 
 PROXY_BACKLOG: Final = 4096
 """Listen backlog of each socket. This is Linux's default maximum (net.core.somaxconn)."""
 
 PROXY_SOURCES: Final = 10_000
-"""Client machines for which a worker keeps separate statistics, some 500 bytes each."""
+"""The most client machines for which a worker keeps separate statistics, some 500 bytes each."""
 
 PROXY_VHOSTS: Final = 10_000
-"""Virtual hosts for which a worker keeps separate statistics; others count only in the totals. It
-also bounds a worker's caches of routes and admission rules."""
+"""The most virtual hosts for which a worker keeps separate statistics.
+
+Further virtual hosts count only in the totals. This limit also bounds a worker's caches of routes
+and admission rules.
+"""
 
 PROXY_STATISTICS_PERIOD: Final = 1.0
 """The default period that each set of statistics covers, as in amqpprox."""
 
 PROXY_WORKER_KILL: Final = 5.0
-"""The supervisor kills a worker that has not ended this long after the drain time."""
+"""How long the supervisor waits for a worker to exit before killing it.
+
+This wait comes on top of the time in which the worker may close its sessions.
+"""
 
 PROXY_HANDOVER_DRAIN: Final = 600.0
-"""How long the sessions of a replaced proxy may continue before they get Close 320. Consumers
-rarely disconnect by themselves, and closing them all at once would cause a reconnect storm."""
+"""How long sessions may continue in an old proxy process after a new one has replaced it.
+
+The remaining sessions then get Close 320. Consumers rarely disconnect by themselves, and closing
+them all at once would cause a reconnect storm.
+"""
 
 PROXY_CONTROL_LINE: Final = 64 * KIB
 """Maximum length of a control command. A farm of a thousand backends fits."""
@@ -61,8 +76,11 @@ PROXY_CONTROL_CLIENTS: Final = 256
 """Maximum concurrent connections to the control socket. Further connections wait."""
 
 PROXY_AUTH_TIMEOUT: Final = 8.0
-"""Timeout for the authentication service. It is below `PROXY_ADMISSION_TIMEOUT`, so that the client
-learns the reason."""
+"""Timeout for the authentication service.
+
+It is shorter than `PROXY_ADMISSION_TIMEOUT`, so that the client is told that this service didn't
+answer.
+"""
 
 PROXY_NAME_TIMEOUT: Final = 1.0
 """Timeout for the reverse DNS lookup of a client. The session then uses the IP address."""

@@ -1,8 +1,8 @@
-"""``ciphermq-proxy``, and ``amqpprox``: the same proxy with the older program's flags and output.
+"""Entry points of ``ciphermq-proxy``, and of ``amqpprox``, which imitates that older program.
 
-The exit status is 0 when the proxy was stopped, and 1 when it could not start or continue, with a
-one-line reason on standard error. ``amqpprox`` keeps that program's own statuses: 1 for ``--help``
-and unknown flags, 2 and 3 for invalid values.
+Both run the same proxy. The exit status is 0 when the proxy was stopped, and 1 when it could not
+start or continue, with a one-line reason on standard error. ``amqpprox`` has the older program's
+flags, output and exit statuses: 1 for ``--help`` and unknown flags, 2 and 3 for invalid values.
 """
 
 from __future__ import annotations
@@ -56,8 +56,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def amqpprox(arguments: Sequence[str] | None = None) -> None:
-    """Entry point of ``amqpprox``, with that program's flags, first and last output line, and exit
-    statuses."""
+    """Run the proxy as ``amqpprox``.
+
+    It has that program's flags and exit statuses, and prints the same lines at start and stop.
+    """
     _require("amqpprox", *_BUILDS_ON)
     flags = _Amqpprox("amqpprox", description=DESCRIPTION, add_help=False)
     _add_flags(flags, log_directory=Path("logs"))
@@ -107,7 +109,7 @@ def default_audit() -> Path | None:
 
 
 PROXY_WORKERS_DEFAULT: Final = 4
-"""Maximum number of workers unless ``--workers`` is given. Brokers need cores as well."""
+"""The most workers that start if ``--workers`` is not given. Brokers need cores as well."""
 
 
 def default_workers() -> int:
@@ -273,7 +275,8 @@ def _duration(text: str, unit: str, *, forever: bool = False) -> float:
 
 
 def _destination(text: str) -> Destination:
-    from ciphermq.proxy.model import Destination  # imported late: see `_require`
+    # Import only now, after `_require` has checked that the extensions are installed.
+    from ciphermq.proxy.model import Destination
 
     host, colon, port = text.rpartition(":")
     if not (port.isdecimal() and int(port) <= 0xFFFF):
@@ -304,7 +307,7 @@ def _refuse(sentence: str, code: int = 2) -> NoReturn:
 
 def _changes(options: argparse.Namespace) -> tuple[Change, ...]:
     from ciphermq.proxy.changes import AddBackend, AddFarm, SetDefault, SetMetrics, StartListening
-    from ciphermq.proxy.model import Backend, Farm, Listener, Target  # see `_require`
+    from ciphermq.proxy.model import Backend, Farm, Listener, Target  # needs the extensions
 
     changes: list[Change] = []
     if options.metrics is not None:
@@ -367,7 +370,7 @@ def _run(
 
     def ready(listeners: Sequence[Listener]) -> None:
         if not as_amqpprox:
-            # One write, so that other output can't split the line.
+            # Print the line with one write, so that other output can't split it.
             places = ", ".join(map(_spell, listeners)) or "no port yet"
             sys.stdout.write(f"ciphermq-proxy ready on {places}; control {options.control}\n")
             sys.stdout.flush()

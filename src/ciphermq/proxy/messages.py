@@ -19,33 +19,37 @@ from ciphermq.proxy.stats.counts import ProcessUsage, StatTotals
 
 
 class _Message(msgspec.Struct, frozen=True, tag=True):
-    """The class's name is the message's tag."""
+    """The base class of these messages. On the wire, a message is tagged with its class's name."""
 
 
 # --- to a worker -------------------------------------------------------------------------------
 
 
 class Begin(_Message, frozen=True, kw_only=True):
-    """The first message, which tells a worker what to serve. Its descriptors are those of
-    `listeners` in order, followed by that of the session counter if `numbered`."""
+    """The supervisor's first message to a worker, which tells it what to serve.
+
+    The message comes with the socket of each of `listeners`, in order. If `numbered` is true, the
+    descriptor of the shared session counter follows.
+    """
 
     worker: int
     """The worker's index, counted from 0."""
     workers: int
     first_id: int
-    """The id of the worker's first session, used only if `numbered` is false. Each further id is
-    higher by `workers`. A supervisor of an older version has no shared counter, and sends only this
-    field to the workers that it starts after an upgrade.
+    """The id of the worker's first session, if the workers share no session counter.
+
+    Each further id is higher by `workers`. This is needed after an upgrade, when a supervisor of an
+    older version, which has no shared counter, starts a worker of the new version.
     """
     configuration: Configuration
     console_level: int
     file_level: int
-    """The levels from the command line, which the configuration may override."""
+    """The log levels from the command line, which the configuration may override."""
     log_as_json: bool
     listeners: tuple[Listener, ...]
     numbered: bool = False
     audited: bool = False
-    """Whether an audit trail is written, so that the worker has to send `Recorded`."""
+    """Whether the proxy has an audit trail, so that the worker must report its sessions' events."""
 
 
 class Apply(_Message, frozen=True):
@@ -96,11 +100,11 @@ class AskSealing(_Message, frozen=True):
 
 
 class AskExpiries(_Message, frozen=True):
-    """Ask when the certificate, the CRLs and the key records for sealing expire."""
+    """Ask when the certificate, CRLs and key records that message encryption needs will expire."""
 
 
 class SealingExpiry(msgspec.Struct, frozen=True):
-    """How long something that sealing needs is still valid."""
+    """How long a certificate, CRL or key record that message encryption needs is still valid."""
 
     kind: str
     name: str
@@ -113,7 +117,10 @@ class StopAccepting(_Message, frozen=True):
     """Close the listening sockets, because the proxy is being replaced or is stopping."""
 
     drain_backlog: bool
-    """Whether to accept the waiting connections first. False if another process will take them."""
+    """Whether to accept the connections in the listen backlog before closing the sockets.
+
+    It is false if a new proxy process takes over the sockets, and will accept those connections.
+    """
 
 
 class Drain(_Message, frozen=True):
@@ -181,8 +188,11 @@ class Held(_Message, frozen=True):
 
 
 class TakeOver(_Message, frozen=True):
-    """The new process asks for the `HandoverState`. The old process makes no changes until
-    `Taken`."""
+    """A new proxy process's request to take over from the running one.
+
+    The response is a `HandoverState`. The old process then makes no configuration changes until it
+    gets `Taken`.
+    """
 
     version: int
 
@@ -190,8 +200,9 @@ class TakeOver(_Message, frozen=True):
 class Taken(_Message, frozen=True):
     """Tell the old process that the new one is serving.
 
-    The old process stops accepting, and drains its sessions. From now on the new process forwards
-    the messages that concern all sessions to the old process, as well as to its own workers.
+    The old process stops accepting, and drains its sessions. From now on, when a command concerns
+    existing sessions, the new process sends the message to the old process as well as to its own
+    workers.
     """
 
 
@@ -199,7 +210,7 @@ class Taken(_Message, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """A worker's counts."""
+    """A worker's statistics, which are the response to `AskReport`."""
 
     tally: StatTotals
     process: ProcessUsage
@@ -233,7 +244,7 @@ ToWorker = (
 )
 ToSupervisor = Log | Recorded | MayOpen | Closed | Held
 Steering = Apply | ListSessions | DoSession | DoVhost | Drain
-"""Worker messages that a replaced process also receives while it still has sessions."""
+"""The messages to workers that an old, replaced proxy also gets while it still has sessions."""
 ToPredecessor = TakeOver | Taken | Steering
 
 ANSWERS: Final[Mapping[type, Any]] = {

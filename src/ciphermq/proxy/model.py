@@ -4,8 +4,8 @@
 effect, a worker can get either the whole configuration or the change, and a session keeps the
 configuration that it started with.
 
-A map may name a farm or backend that doesn't exist yet, since commands come from many scripts in
-any order. The proxy refuses sessions that use such a map, and names what is missing.
+A vhost may be mapped to a farm or backend that doesn't exist yet, since commands come from many
+scripts in any order. The proxy refuses that vhost's sessions, and names what is missing.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ DEFAULT_SELECTOR = "round-robin"
 
 
 class _Setting(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A part of the configuration."""
+    """The base class of the configuration's parts. They are immutable, and refuse unknown keys."""
 
 
 class Backend(_Setting, frozen=True, kw_only=True):
-    """One broker behind the proxy, as selectors and partition policies get it. It is immutable.
+    """The immutable settings of one broker behind the proxy.
 
     Attributes:
         name: The name that `BACKEND ADD` gave it, which is unique within the proxy.
@@ -77,8 +77,11 @@ class Backend(_Setting, frozen=True, kw_only=True):
 
 
 class Farm(_Setting, frozen=True, kw_only=True):
-    """A group of backends, by name. `partitions` divide them into tiers, and `selector` orders each
-    tier."""
+    """A group of backends that serve the same virtual hosts.
+
+    `partitions` names the policies that divide the backends into tiers, which are tried one after
+    another. `selector` names the rule that orders the backends within a tier.
+    """
 
     name: str
     selector: str = DEFAULT_SELECTOR
@@ -87,7 +90,7 @@ class Farm(_Setting, frozen=True, kw_only=True):
 
 
 class Target(_Setting, frozen=True):
-    """The farm or backend of a vhost."""
+    """The farm or backend to which a vhost's sessions are sent."""
 
     kind: Literal["backend", "farm"]
     name: str
@@ -96,8 +99,8 @@ class Target(_Setting, frozen=True):
 class Listener(_Setting, frozen=True, kw_only=True):
     """A listening socket. An empty `address` means all IPv4 and IPv6 addresses.
 
-    `proxy_header`: every connection begins with a PROXY header (v1 or v2), whose source address
-    is trusted.
+    With `proxy_header`, every connection must begin with a PROXY header (v1 or v2), and the proxy
+    trusts the client's address in it.
     """
 
     port: Port
@@ -114,7 +117,7 @@ class Listener(_Setting, frozen=True, kw_only=True):
 class Certificate(_Setting, frozen=True, kw_only=True):
     """A certificate chain and its key, both PEM files, for one server name (SNI).
 
-    `server_name` is lower case; ``*.example.org`` stands for any one label.
+    `server_name` is in lower case. In ``*.example.org``, the ``*`` matches any one label.
     """
 
     server_name: str
@@ -125,8 +128,8 @@ class Certificate(_Setting, frozen=True, kw_only=True):
 class TlsSettings(_Setting, frozen=True, kw_only=True):
     """TLS settings towards clients (ingress) or brokers (egress). An empty path means unset.
 
-    KEY_FILE and RSA_KEY_FILE both set `key_file`. `certificates` (ingress only) are chosen by the
-    server name that the client asks for.
+    The commands KEY_FILE and RSA_KEY_FILE both set `key_file`. `certificates` (ingress only) are
+    chosen by the server name that the client asks for.
     """
 
     key_file: str = ""
@@ -158,7 +161,7 @@ class AuthService(_Setting, frozen=True):
 
 
 class ExternalUser(_Setting, frozen=True):
-    """The broker's user for clients that log in with a certificate's name and EXTERNAL.
+    """The broker user as which the proxy logs in, for a client that uses SASL EXTERNAL.
 
     `password_file` names a file whose first line is the password. So the configuration contains no
     secret when it is printed or saved.
@@ -231,7 +234,7 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
     identity: str = ""
     keys: str = ""
     publish: tuple[PublishRule, ...] = ()
-    """The publish rules, in order. The first one that matches a message applies."""
+    """The rules for encrypting published messages. The first rule that matches applies."""
     consume: tuple[ConsumeRule, ...] = ()
     only: tuple[str, ...] = ()
     clients: Mapping[str, tuple[str, ...]] = {}
@@ -256,8 +259,9 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
 
     def outdates(self, before: SealingSettings, vhosts: Iterable[str]) -> set[str]:
         """Return those `vhosts` whose sessions must reconnect when these settings replace `before`.
-        A session keeps the rules that it started with, so a session that is older than the first
-        rule would continue in plaintext.
+
+        A session keeps the encryption rules that it started with. Without a reconnect, a session
+        that is older than its vhost's first rule would continue in plaintext.
         """
         sealed, tightened = before.vhosts | self.vhosts, self.strict and not before.strict
         return {
@@ -324,7 +328,10 @@ PROXY_ADMISSION_TIMEOUT: Final = 10.0
 """Timeout for admitting or refusing a session. Clients time out after 10 to 60 seconds."""
 
 PROXY_PAUSED_HOLD: Final = 600.0
-"""How long a client waits for a paused virtual host: long enough to migrate it."""
+"""How long a new client may wait while its virtual host is paused.
+
+The time is long enough to move the virtual host to another broker.
+"""
 
 PROXY_CONNECT_TIMEOUT: Final = 3.0
 """Timeout for connecting to a broker. It allows for one lost SYN, which is retransmitted after a
@@ -355,7 +362,7 @@ class ProxyTimeouts:
     admission: float = PROXY_ADMISSION_TIMEOUT
     """Timeout for admission: the authentication service, reverse DNS and the connection limits."""
     paused_hold: float = PROXY_PAUSED_HOLD
-    """How long a client of a paused vhost is held before it is closed with 320."""
+    """How long a new client may wait while its vhost is paused, before it gets Close 320."""
     connect: float = PROXY_CONNECT_TIMEOUT
     """Timeout for looking up one backend's name and connecting to it by TCP."""
     egress_tls: float = proxy_limits.PROXY_BROKER_TIMEOUT
@@ -363,13 +370,16 @@ class ProxyTimeouts:
     tune: float = proxy_limits.PROXY_BROKER_TIMEOUT
     open_ok: float = PROXY_OPEN_OK_TIMEOUT
     close_ok: float = PROXY_CLOSE_OK_TIMEOUT
-    """Timeout for the answer to the proxy's Close, except during a drain. It also limits the time
-    for writing the remaining bytes when a session ends.
+    """Timeout for the answer to the proxy's Close, except when the proxy stops or restarts.
+
+    It also limits the time for writing the remaining bytes when a session ends.
     """
     stall: float = proxy_limits.PROXY_STALL_TIMEOUT
-    """A peer whose machine acknowledges nothing for this long is disconnected (`session.liveness`).
-    An idle peer gets a TCP keepalive after the same time. A machine that acknowledges but accepts
-    no data never times out."""
+    """How long a peer's machine may acknowledge nothing before the peer is disconnected.
+
+    An idle peer gets a TCP keepalive after the same time. A machine that still sends TCP
+    acknowledgements never times out, even if it accepts no data. See `session.liveness`.
+    """
     drain: float = PROXY_DRAIN
     """How long clients may take to answer the proxy's Close at exit and restart."""
 

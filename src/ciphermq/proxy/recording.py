@@ -1,4 +1,4 @@
-"""Workers report sessions for the audit trail, and the supervisor writes them."""
+"""Records sessions in the audit trail. Workers report events, and the supervisor writes them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 class Recorder:
-    """Collects events for `limits.AUDIT_DELAY` seconds, and sends them as one message."""
+    """Collects a worker's audit events, and sends them to the supervisor in batches.
+
+    An event waits for up to `limits.AUDIT_DELAY` seconds.
+    """
 
     def __init__(self, supervisor: MessagePipe, *, enabled: bool) -> None:
         self._supervisor = supervisor

@@ -6,9 +6,10 @@
    and a higher one only when no healthy backend is left below. A farm's second policy subdivides
    the tiers of the first, and so on.
 3. Within a tier, the farm's **selector** orders the backends that are healthy or half-open
-   (`Health`). If a half-open backend comes first, this session probes it.
-4. Backends in cool-down come after all tiers, ordered by the end of their cool-down. So even if the
-   whole farm was down, a backend that has just recovered is found.
+   (`Health`). A half-open backend has failed, but is due for another try. If such a backend comes
+   first, this session tests it.
+4. Backends that have just failed (in cool-down) come after all tiers, ordered by the end of their
+   cool-down. So even if the whole farm was down, a backend that has just recovered is found.
 5. Drained backends are omitted. If none is left, the client is refused (320: it may retry).
 
 The router uses only this worker's knowledge, and takes the time as an argument.
@@ -37,18 +38,21 @@ _log = get_logger("proxy.session")
 
 
 class VhostRoute(NamedTuple):
-    """The farm that a virtual host is mapped to, and its usable backends in tiers."""
+    """The farm that a virtual host is mapped to, and its backends in tiers of preference."""
 
     farm: Farm | None
-    """None if the vhost is mapped to a single backend, which is tried even during its cool-down."""
+    """The farm, or None if the vhost is mapped to a single backend.
+
+    A single backend is tried even if it has just failed.
+    """
     tiers: Sequence[Sequence[Backend]]
 
 
 class Router:
     """Chooses backends for one worker's sessions.
 
-    `start` is the worker's index. `log_error` receives a message when a plug-in fails; the session
-    then continues without that plug-in's ordering.
+    `start` is the worker's index. `log_error` receives a message when a user's selector or
+    partition policy fails. The session then continues without that plug-in's ordering.
     """
 
     def __init__(
@@ -66,7 +70,10 @@ class Router:
         self._routes: dict[str, VhostRoute] = {}
         """A cache of each virtual host's route. It is cleared when the configuration changes."""
         self._tiers: dict[str, Sequence[Sequence[Backend]]] = {}
-        """A cache of each farm's tiers. It is cleared when the configuration changes."""
+        """A cache of each farm's backends, grouped by preference (tiers).
+
+        It is cleared when the configuration changes.
+        """
         self._selectors: dict[str, tuple[str, Selector]] = {}
         self._partitions: dict[str, Partition] = {}
 
@@ -111,8 +118,11 @@ class Router:
             self.health.connected(backend.name)
 
     def failed(self, backend: Backend, error: Exception, now: float) -> None:
-        """Note that the backend is unreachable, doesn't answer like a broker, or is stopping. Don't
-        call this for a failure that a client could have caused."""
+        """Record that the backend is unreachable, doesn't answer like a broker, or is stopping.
+
+        Don't call this for a failure that a client could have caused, because other sessions will
+        then avoid the backend.
+        """
         if isinstance(error, OSError) and error.errno in OUT_OF_RESOURCES:
             _log.error("no descriptor for a backend", backend=backend.name, reason=str(error))
             return
@@ -158,7 +168,10 @@ class Router:
         return route
 
     def _divide(self, farm: Farm) -> Sequence[Sequence[Backend]]:
-        """Divide a farm's backends into tiers, leaving out drained backends."""
+        """Group a farm's backends into tiers by its partition policies, the preferred tier first.
+
+        Backends that take no new sessions (drained ones) are left out.
+        """
         usable = [
             (self._tier(farm, backend), backend)
             for name in farm.backends
@@ -196,13 +209,14 @@ class Router:
         except Exception as error:  # noqa: BLE001 — whatever a user's class raises
             self._log_error(f"Selector '{farm.selector}' of farm '{farm.name}': {error!r}")
             named = []
-        # Append the backends that the selector omitted, and drop any that are not in the tier.
+        # A user's selector may return a wrong list. So append the backends that it omitted, and
+        # drop any that it was not given.
         known = {backend.name: backend for backend in tier}
         return [known[name] for name in dict.fromkeys([*named, *known]) if name in known]
 
 
 def _unmapped(vhost: str, leads_to: str) -> Refusal:
-    """Return the refusal for a map without a usable backend. The client may retry later."""
+    """Return the refusal for a vhost that is mapped to no usable backend. The client may retry."""
     return Refusal(
         methods.CONNECTION_FORCED, f"CONNECTION_FORCED - vhost '{vhost}' is mapped to {leads_to}"
     )

@@ -1,8 +1,10 @@
-"""Finds mistakes in sealing rules. A rule that matches nothing would leave its messages to a more
-lenient rule or to none, so it is refused.
+"""Finds mistakes in the rules that say which messages the proxy encrypts and accepts.
 
-Only commands and files are checked. A configuration that a running proxy has handed over stays
-usable, and its faulty rules can be deleted one by one.
+A mistyped rule that matches nothing would leave its messages to a more lenient rule or to none. So
+such a rule is refused.
+
+Only control commands and configuration files are checked. A configuration that is inherited from
+the previous process at a restart stays usable, and its faulty rules can be deleted one by one.
 """
 
 from __future__ import annotations
@@ -19,16 +21,20 @@ from ciphermq.errors import ProxyError
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
 
 _OPTIONS: Final = frozenset({"REQUIRED", "SIGNED", "UNCHANGED", "AGE", "REFUSED", "FROM"})
-"""The options of SEAL CONSUME. If a name is omitted, an option would be taken for that name and
-have no effect."""
+"""The option keywords of SEAL CONSUME.
+
+If the user leaves out a name in the command, the next option is parsed as that name and has no
+effect. So these words are refused as names.
+"""
 _DEFAULT_EXCHANGE: Final = frozenset({"amq.default", "(AMQP default)"})
 """The default exchange's name in RabbitMQ's permissions and on its management page."""
 _QUOTED: Final = re.compile("[\"'\u2018\u201c].*[\"'\u2019\u201d]")
 
 
 def check_settings(settings: SealingSettings, mapped: Collection[str]) -> None:
-    """Raise `ProxyError` for a mistake in the sealing rules of a configuration file. `mapped` holds
-    the virtual hosts that have their own MAP.
+    """Raise `ProxyError` for a mistake in the sealing rules of a configuration file.
+
+    `mapped` holds the virtual hosts that are explicitly mapped to a farm or backend.
     """
     for vhost in sorted(settings.vhosts):
         check_vhost(vhost, mapped)
@@ -56,8 +62,10 @@ def check_settings(settings: SealingSettings, mapped: Collection[str]) -> None:
 
 
 def check_vhost(vhost: str, mapped: Collection[str]) -> None:
-    """Raise `ProxyError` if the vhost's name looks like a mistake, such as a pattern or a quoted
-    name. A name in `mapped` has its own MAP, and is always accepted.
+    """Raise `ProxyError` if a vhost's name looks like a mistake, such as a pattern or quoted name.
+
+    A name in `mapped` is always accepted, because the operator has also mapped it to a farm or
+    backend.
     """
     if vhost in mapped:
         return
@@ -115,8 +123,10 @@ def check_consume_rule(rule: ConsumeRule) -> None:
 
 
 def check_order(rules: Sequence[PublishRule]) -> None:
-    """Raise `ProxyError` if a sealing rule is shadowed by an earlier rule that protects less.
-    `rules` are those of one virtual host."""
+    """Raise `ProxyError` if an earlier rule that protects less takes all of a rule's messages.
+
+    `rules` are the publish rules of one virtual host, in order.
+    """
     earlier: dict[tuple[str, str], PublishRule] = {}
     patterns: list[PublishRule] = []
     for rule in rules:
@@ -137,8 +147,9 @@ def shadows(first: PublishRule, second: PublishRule) -> bool:
     is conservative: it may miss complex cases."""
     if first.vhost != second.vhost or not matches(first.exchange, second.exchange):
         return False
-    # A "#" in the second rule stands for any number of words, so only a "#" in the first rule can
-    # cover it. Test that with no words, and with more words than the first rule has.
+    # A "#" in the second rule's routing key stands for any number of words, so only a "#" in the
+    # first rule can cover it. Test that by replacing it with no words, and then with more words
+    # than the first rule's routing key has.
     words = len(first.routing_key.split(".")) + 1
     keys = (
         ".".join(
@@ -155,12 +166,12 @@ def shadows_queues(first: ConsumeRule, second: ConsumeRule) -> bool:
 
 
 def _as_private(first: PublishRule, second: PublishRule) -> bool:
-    """Whether the first rule seals, and only for receivers that the second rule also has."""
+    """Return whether `first` encrypts its messages, and for no receiver that `second` lacks."""
     return bool(first.receivers) and set(first.receivers) <= set(second.receivers)
 
 
 def _as_strict(first: ConsumeRule, second: ConsumeRule) -> bool:
-    """Whether the first rule refuses all that the second one does."""
+    """Return whether the rule `first` refuses every message that `second` refuses."""
     return (
         first.required >= second.required
         and first.signed >= second.signed
@@ -173,8 +184,10 @@ def _as_strict(first: ConsumeRule, second: ConsumeRule) -> bool:
 
 
 def _placeholders(word: str, count: int) -> list[str]:
-    """Return placeholder words that only a wildcard matches: one for "*", `count` for "#". Other
-    words are returned unchanged."""
+    """Expand one word of a routing key pattern into words that only a wildcard can match.
+
+    "*" becomes one such word, and "#" becomes `count` of them. Other words are returned unchanged.
+    """
     return ["\0"] * count if word == "#" else ["\0" if word == "*" else word]
 
 

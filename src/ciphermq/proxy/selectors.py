@@ -53,8 +53,11 @@ class Registry(Generic[_Class]):
 
 
 class Partition(Protocol):
-    """A partition policy. Each worker instantiates it once, without arguments, and calls it for a
-    farm's backends after each change of the configuration."""
+    """A policy that ranks a farm's backends in tiers, so that preferred ones are tried first.
+
+    Each worker instantiates the policy once, without arguments, and calls it for a farm's backends
+    after each change of the configuration.
+    """
 
     def tier(self, backend: Backend, datacenter: str) -> int:
         """Return the backend's tier. Lower tiers are tried first. `datacenter` is the proxy's own
@@ -80,7 +83,7 @@ PARTITIONS: Final = Registry[type[Partition]](
 
 
 class Asking(NamedTuple):
-    """A selector's view of the session that needs a backend."""
+    """What a selector is told about the session for which it orders the backends."""
 
     vhost: str
     client: str
@@ -92,7 +95,7 @@ class Selector(Protocol):
     for each session. It may keep state."""
 
     def __init__(self, start: int) -> None:
-        """`start` differs between workers, so that they begin with different backends."""
+        """Create the selector. `start` differs between workers, to vary their first backends."""
 
     def order(self, backends: Sequence[Backend], asking: Asking) -> Sequence[Backend]:
         """Return the backends in the order in which to try them. Omitted backends are tried last.
@@ -105,11 +108,11 @@ _REMEMBERED: Final = 4 * limits.MAX_PROXY_FARM
 
 
 class RoundRobin:
-    """Begins with the backend that was chosen least recently.
+    """A selector that puts the least recently chosen backend first.
 
     The last use is remembered per backend, not as a list index, so the shares stay even while
-    backends are added, deleted, fail and recover. The order of the others rotates each time, so a
-    failing backend's share is spread over all of them.
+    backends are added, deleted, fail and recover. The order of the remaining backends rotates too,
+    so a failing backend's sessions are spread over all of them.
     """
 
     def __init__(self, start: int) -> None:
@@ -139,8 +142,10 @@ class RoundRobin:
 
 
 class LeastConnections:
-    """Begins with the backend that has the fewest sessions across all workers. Ties are broken
-    round-robin."""
+    """A selector that puts the backend with the fewest sessions, across all workers, first.
+
+    Ties are broken round-robin.
+    """
 
     def __init__(self, start: int) -> None:
         self._round_robin = RoundRobin(start)
@@ -172,7 +177,7 @@ class ClientHash:
 
 
 BUILT_IN: Final = frozenset({RoundRobin, LeastConnections, ClientHash})
-"""The built-in selectors. The router checks only the results of plug-in selectors."""
+"""The built-in selectors. The router trusts their results, and checks only those of plug-ins."""
 
 SELECTORS: Final = Registry[type[Selector]](
     "ciphermq.proxy.selectors",

@@ -3,7 +3,7 @@
 The supervisor starts it as ``python -m ciphermq.proxy.worker FD``, where FD is the worker's end of
 their socket pair. The worker only follows the supervisor's messages; it has no configuration file
 and no control socket. If the supervisor dies, the worker accepts no more clients, lets its sessions
-continue for the drain time, closes them gracefully, and ends.
+continue for the `drain` timeout, closes them gracefully, and ends.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ PROXY_LOG_BACKLOG: Final = 4 * limits.MIB
 
 
 class Worker:
-    """One worker's state; `handle` receives the supervisor's messages after `Begin`."""
+    """One worker's state. `handle` gets each message from the supervisor after the first."""
 
     def __init__(self, channel: MessagePipe, begin: messages.Begin, descriptors: list[int]) -> None:
         self._channel = channel
@@ -106,7 +106,8 @@ class Worker:
         self._acceptor = Acceptor(self._accept, lambda: len(self._sessions), most)
         self._sealing_changed = asyncio.Event()
         self._refreshing = self._loop.create_task(restarting(self._refresh_sealing))
-        # These objects live as long as the process, so the garbage collector can skip them.
+        # The objects that exist by now live as long as the process, so the garbage collector can
+        # skip them.
         gc.collect()
         gc.freeze()
         # Sessions and messages allocate many objects but few cycles. At the default threshold,
@@ -125,7 +126,10 @@ class Worker:
     # --- messages from the supervisor ---
 
     async def handle(self, question: Any, descriptors: list[int]) -> Any:
-        """Handle a message. Handling begins in the order in which messages were sent."""
+        """Handle a message from the supervisor, and return the answer.
+
+        Handlers start in the order in which their messages were sent.
+        """
         match question:
             case messages.Apply():
                 self._update(
@@ -160,7 +164,7 @@ class Worker:
         for listener, descriptor in zip(listeners, descriptors, strict=True):
             self._acceptor.add(listener, socket.socket(fileno=descriptor))
         descriptors.clear()
-        for sock in self._acceptor.sockets:  # clients' connections inherit the options
+        for sock in self._acceptor.sockets:  # accepted connections inherit these options
             prepare(sock, self._context.timeouts.stall)
 
     def _make_context(self, contexts: TlsContexts) -> SessionContext:
@@ -211,8 +215,10 @@ class Worker:
             self._set_rates(before)
 
     async def _refresh_sealing(self) -> None:
-        """Refresh the sealing service at the start, after each change of the sealing settings, and
-        every `AMQP_REFRESH` seconds.
+        """Reload the identity, CRLs and key records that message encryption needs, for ever.
+
+        This happens at the start, after each change of the sealing settings, and every
+        `AMQP_REFRESH` seconds.
         """
         while True:
             self._sealing_changed.clear()
@@ -315,8 +321,8 @@ class Worker:
 
     async def _drain(self, drain: messages.Drain) -> int:
         cut = await drain_sessions(lambda: list(self._sessions.values()), self._emptied, drain)
-        # The supervisor may stop reading from this process once it has the answer. So send the
-        # remaining log lines and audit events first.
+        # The supervisor may stop reading from this process once it has the answer to its `Drain`
+        # request. So send the remaining log lines and audit events before returning that answer.
         self._lines.pass_on()
         self._recorder.flush()
         if isinstance(self._router, SharedRouter):
@@ -381,7 +387,7 @@ def _sealing_service(
 ) -> SealingService | None:
     if settings is None or not (settings.vhosts or settings.identity or settings.strict):
         return None
-    # Imported here, because a proxy without rules doesn't need the sealing code.
+    # Import here, so that a proxy that encrypts nothing doesn't load the encryption code.
     from ciphermq.proxy.sealing.service import SealingService
 
     return SealingService(settings, former)

@@ -4,10 +4,10 @@ Both buckets follow from the key's hash. Each slot has a tag, which is four byte
 search reads the eight tags of the first bucket and then those of the second, wherever they are in
 the file.
 
-When both are full, a new record evicts another, which moves to its own other bucket. If that is
-full too, a third record moves, and so on. The shortest such chain is found before anything moves.
-Then the records move, beginning with the last, each into an empty slot. With buckets of eight, the
-chains stay short even when the table is 95 % full.
+When both buckets are full, a new record evicts an existing one, which moves to the other of its own
+two buckets. If that bucket is full too, a third record moves, and so on. The shortest such chain is
+found before anything moves. Then the records move, beginning with the last, each into an empty
+slot. With buckets of eight, the chains stay short even when the table is 95 % full.
 
 To move a record, its other bucket must be found from its tag alone, without hashing its key. So
 each bucket is computed from the other one and the tag: ``other = (tag * odd number - bucket) mod
@@ -24,7 +24,7 @@ from ciphermq.tables.layout import ORDER, TAG, Layout, tag_of
 TABLE_CHAIN: Final = 512  # limit
 """The most buckets that an insert searches for records that can move to make room.
 
-At 95 % full, fewer than ten are usual.
+In a table that is 95 % full, an insert usually searches fewer than ten buckets.
 """
 
 

@@ -20,12 +20,12 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from ciphermq.errors import UsageError
 
 _BLOCK: Final = 16
-"""AES's block, and the size of a hash."""
+"""The size in bytes of an AES block, which is also the size of a hash."""
 _blocks: Final = struct.Struct(f"{_BLOCK}s").iter_unpack
 
 
 class KeyHash:
-    """Hashes keys of one size."""
+    """Computes the secret-keyed hash of a table's keys, which all have the same size."""
 
     def __init__(self, secret: bytes, key_size: int) -> None:
         # ECB encrypts each block independently. That is intended: equal keys must have equal

@@ -1,13 +1,13 @@
 """Hopscotch hashing: a record is in one of the 256 slots that begin at its home slot.
 
 These slots are the home slot's *neighbourhood*. Neighbourhoods overlap, and a search reads one of
-them, a kilobyte of tags, however full the table is. Implementations in C take 32 or 64 slots. That
-is too few for a table that stays 90 % full while keys come and go, and in Python a larger
-neighbourhood costs nothing.
+them, a kilobyte of tags, however full the table is. Implementations in C use neighbourhoods of 32
+or 64 slots. That is too few for a table that stays 90 % full while keys come and go, and in Python
+a larger neighbourhood costs nothing.
 
-A new record takes the first empty slot from its home slot on. If that is outside of the
-neighbourhood, the empty slot hops towards it: an earlier record whose neighbourhood includes the
-empty slot moves there, and leaves its own slot empty::
+A new record takes the first empty slot from its home slot on. If that slot is outside the
+neighbourhood, it is brought closer in hops. In each hop, an earlier record whose own neighbourhood
+includes the empty slot moves there, and leaves its own slot empty::
 
     home slot of the new record
     │◄──── neighbourhood ────►│
@@ -56,8 +56,9 @@ class Hopscotch(Layout):
         left, or -1 if no record can move there.
         """
         first = free - _NEIGHBOURHOOD + 1
-        # A record may move to `free` if its home slot is `first` or later. `least` is the lowest
-        # tag with such a home slot.
+        # A record may move to `free` if the slot that its hash selects is `first` or later. That
+        # slot grows with the record's tag (four bytes of its hash), and `least` is the lowest tag
+        # that qualifies.
         least = -(-(first << 32) // self._slots)
         fits = map(least.__le__, self._tags[first:free])
         slot = next(compress(count(first), fits), -1)

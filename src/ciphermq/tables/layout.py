@@ -18,7 +18,7 @@ ORDER: Final = sys.byteorder
 TAG: Final = 4
 EMPTY: Final = bytes(TAG)
 LEAST: Final = (1).to_bytes(TAG, ORDER)
-"""The tag that is used in place of a tag of zeros, because zeros mark an empty slot."""
+"""Replaces a tag (four bytes of a key's hash) that is all zeros. Zeros mark an empty slot."""
 
 
 class Layout(ABC):
@@ -84,12 +84,15 @@ class Layout(ABC):
         self._put(target, self._tags[source], self._map[at : at + self._record])
 
     def _shift(self, first: int, last: int, by: int) -> None:
-        """Shift the slots in ``range(first, last)`` by `by`."""
+        """Move the contents of the slots in ``range(first, last)`` by `by` slots."""
         for start, size in ((HEADER, TAG), (self._records_at, self._record)):
             self._map.move(start + (first + by) * size, start + first * size, (last - first) * size)
 
     def _search(self, first: int, slots: int, needle: bytes, key: bytes) -> int:
-        """Search `slots` slots from `first` on for this tag and key. Return the slot, or -1."""
+        """Search `slots` slots from `first` on for `key`, and return its slot or -1.
+
+        `needle` is the key's tag, which is four bytes of its hash. Tags are compared before keys.
+        """
         start = HEADER + first * TAG
         window = self._map[start : start + slots * TAG]
         at = window.find(needle)
@@ -99,8 +102,9 @@ class Layout(ABC):
                 record = self._records_at + found * self._record
                 if self._map[record : record + self._key_size] == key:
                     return found
-                # The tag matches but the key doesn't. That is rare, and may mean that the record is
-                # damaged. `read` raises an error if it is.
+                # The stored bytes of the hash match, but the key doesn't. That is rare, and may
+                # mean that the record is damaged. So call `read`, which raises an error if the
+                # record fails its checksum.
                 self.read(found)
             at = window.find(needle, at + 1)
         return -1
@@ -116,8 +120,9 @@ class Layout(ABC):
 
 
 class HalfChanged(Layout):
-    """The layout of a table after an interrupted change. It refuses every operation, so the table's
-    methods need no check of their own.
+    """Replaces a table's layout after an exception has interrupted a change.
+
+    It refuses every operation, so that `get`, `put` and `delete` need no check of their own.
     """
 
     @staticmethod

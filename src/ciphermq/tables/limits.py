@@ -7,5 +7,5 @@ from typing import Final
 TABLE_REACH: Final = 65_536
 """The most slots that an insert searches for an empty one.
 
-A table of 100 million slots that is 95 % full has runs of 12,000 used slots.
+A table of 100 million slots that is 95 % full can have 12,000 used slots in a row.
 """

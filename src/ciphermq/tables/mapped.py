@@ -6,21 +6,22 @@
     4096   tags: 4 bytes of the key's hash for each slot; 0: the slot is empty
     …      records: key, value, CRC-32 of both
 
-Tags and records are apart, so that a search for a tag reads few bytes. The file has the processor's
-byte order.
+Tags and records are stored separately, so that a search for a tag reads few bytes. The file has the
+processor's byte order.
 
-**Changes.** The header counts them: the writer adds 1 before each change and 1 after it. So the
-counter is odd during a change, and a reader retries if the counter has changed during its search (a
-seqlock).
+**Changes.** The header has a change counter, to which the writer adds 1 before each change and 1
+after it. So the counter is odd during a change, and a reader retries if the counter has changed
+during its search (a seqlock).
 
 **Checkpoints.** A checkpoint notes the counter, and checksums of header and contents. A file whose
-counter or checksums differ was changed later, by a writer that crashed or by something else. It
-can't be rolled back, since the kernel writes dirty pages at any time.
+counter or checksums differ was changed later, by a writer that crashed or by something else. Such a
+file can't be rolled back, since the kernel writes dirty pages at any time.
 
 **Replacement.** A table that grows or is rebuilt gets a new file. The writer sets a mark in the
 former file, which tells its readers to open the path again. The mark breaks the former file's
-checksum, so it is set only after the rename. A writer can be killed before it sets the mark, and a
-file that was deleted beforehand gets none. So readers also check the path at short intervals.
+checksum, so it is set only after the rename. The mark can be missing, if the writer was killed
+before setting it or the former file had been deleted. So readers also check the path at short
+intervals.
 
 **A full disk.** The whole file is allocated before it is mapped. A page without space on the disk
 would otherwise end the process with SIGBUS.
@@ -42,7 +43,7 @@ from ciphermq.errors import TableInUse, TableRefused, UsageError
 _MAGIC: Final = b"CMQTABL1"
 _ORDER: Final = 0x01020304
 _FIXED: Final = struct.Struct("=8sIIIIQQ16s")
-"""Magic, byte order, then the members of `Shape`."""
+"""The start of the file: magic bytes, a byte order mark, and then the fields of `Shape`."""
 _U32: Final = struct.Struct("=I")
 _COUNTER: Final = struct.Struct("=Q")
 CRC: Final = 4
@@ -59,9 +60,9 @@ _RESIDUE: Final = 0x2144DF1C
 CHANGES: Final = 0
 RECORDS: Final = 1
 REPLACED: Final = 2
-"""The counter that tells readers to open the table's path again.
+"""The index of the header's flag that tells readers to open the table's path again.
 
-`publish` sets it to 1 in the file that it replaces, unless that file has another hard link.
+`publish` sets the flag to 1 in the file that it replaces, unless that file has another hard link.
 """
 _CHECKPOINT: Final = 3
 _CONTENTS: Final = 4
@@ -138,7 +139,7 @@ class MappedFile:
         return made
 
     def publish(self) -> None:
-        """Rename a new table to its path, and tell the readers of the table that it replaces."""
+        """Rename this new file to the table's path, and tell the old file's readers to switch."""
         try:
             former = os.open(self.path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
         except OSError:
@@ -147,8 +148,8 @@ class MappedFile:
         try:
             _new(self.path).rename(self.path)
             # Set `REPLACED` in the old file, so that its readers open the new one. A file with
-            # another hard link, such as a backup, must stay as it is. Any other file is marked,
-            # because even a table with a damaged header can have readers.
+            # another hard link, such as a backup, must stay as it is. The old file's header is not
+            # validated first, because even a table with a damaged header can have readers.
             status = os.fstat(former)
             if status.st_nlink == 0 and status.st_size >= HEADER:
                 os.pwrite(former, _COUNTER.pack(1), _LIVE + REPLACED * _COUNTER.size)
@@ -197,7 +198,7 @@ class MappedFile:
     # --- checkpoints --------------------------------------------------------------------------
 
     def checkpoint(self, note: bytes) -> None:
-        """Write everything to the disk, with checksums."""
+        """Store `note` and new checksums in the header, and sync the whole file to disk."""
         if len(note) > _MAX_NOTE:
             raise UsageError(f"a note may have {_MAX_NOTE} bytes, and this has {len(note)}")
         counters = self.counters
@@ -209,8 +210,10 @@ class MappedFile:
         system.sync_data(self._fd)
 
     def last_checkpoint(self) -> bytes:
-        """Return the note of the last checkpoint; raise `TableRefused` if the file has changed
-        since."""
+        """Return the note that was passed to the last `checkpoint`.
+
+        Raises `TableRefused` if the file has changed since that checkpoint.
+        """
         counters = self.counters
         if counters[CHANGES] != counters[_CHECKPOINT]:
             raise TableRefused(f"{self.path} was written to after its last checkpoint")
@@ -262,7 +265,7 @@ def _read_shape(fd: int, path: Path) -> Shape:
 
 
 def seal(record: bytes) -> bytes:
-    """Return a record with its checksum."""
+    """Return `record` with its CRC-32 appended."""
     return record + crc32(record).to_bytes(CRC, "little")
 
 

@@ -1,8 +1,8 @@
 """Robin Hood probing: records in hash order, each as near to its home slot as possible.
 
-A record's *home slot* is its tag divided by a fixed *width*, so it grows with the tag. Without
-collisions, each record would be in its home slot. With them, records are shifted to the right, in
-the order of their tags::
+A record's *tag* is four bytes of its key's hash. Its *home slot* is the tag divided by a fixed
+*width*, so a higher tag never has an earlier home slot. Without collisions, each record would be in
+its home slot. When they collide, records are shifted to the right, in the order of their tags::
 
     home        3   3   4   5       8
               ┌───┬───┬───┬───┬───┬───┐
@@ -11,16 +11,16 @@ the order of their tags::
     slot        3   4   5   6   7   8
 
 Plain linear probing would put a new record at the end of such a run, maybe far from its home slot,
-and a search for it would be long. Here it takes the slot of the first record with a higher tag, and
-the rest of the run moves by one. So all probe lengths are about equal, and a search stops at the
-first higher tag or empty slot.
+and a search for it would be long. Here the new record takes the slot of the first record with a
+higher tag, and the rest of the run moves by one. So all probe lengths are about equal, and a search
+stops at the first higher tag or empty slot.
 
 A removed record must not leave a hole in which searches stop too early. So the records behind it
 move back by one, until one is in its home slot (*backward-shift deletion*). No slot is ever marked
 as deleted, and the table does not get slower with time.
 
-The records don't wrap around at the end, or they would be out of order: overflow slots after the
-last home slot take those that are shifted there.
+The records don't wrap around at the end, because they would then be out of order. Instead, extra
+slots after the last home slot take the records that are shifted past it.
 """
 
 from __future__ import annotations
@@ -38,19 +38,22 @@ from ciphermq.tables.mapped import MappedFile
 _TAIL: Final = 4096
 """The most extra slots at the end of a table, for records that collisions push past the last slot.
 
-At 95 % full, a record is never more than a few hundred slots from the slot that its hash selects.
+In a table that is 95 % full, collisions push a record a few hundred slots at most, in practice.
 """
 _WINDOW: Final = 32
-"""Slots that are searched at once.
+"""How many consecutive slots one step of a search reads.
 
-At 95 % full, a record is about ten slots from the slot that its hash selects.
+In a table that is 95 % full, a record is about ten slots from the slot that its hash selects.
 """
 _NONE_BEHIND: Final = 1 << 64
-"""A value above every tag. It stands in for the empty slot at which a run of records ends."""
+"""A number above every 32-bit hash value, which `remove` substitutes for an empty slot's hash.
+
+That makes the search for records to shift back stop at the empty slot.
+"""
 
 
 class RobinHood(Layout):
-    """Records in the order of their hashes."""
+    """The layout that keeps records in the order of their keys' hashes."""
 
     def __init__(self, file: MappedFile) -> None:
         super().__init__(file)
@@ -87,9 +90,10 @@ class RobinHood(Layout):
     def remove(self, slot: int) -> None:
         end = slot + 1
         while True:
-            # Find the first following record that is in its home slot, because the shift stops
-            # there. No record lies before its home slot, so a high enough tag means that the record
-            # is at home.
+            # The following records move back by one slot, up to the first that is already in the
+            # slot that its hash selects (its home slot). Find that record. No record lies before
+            # its home slot, so a record is at home if its tag (four bytes of its hash) is at least
+            # `slot number * width`.
             some = self._tags[end : end + _WINDOW].tolist()
             least = range(end * self._width, (end + _WINDOW) * self._width, self._width)
             if 0 in some:

@@ -30,8 +30,10 @@ from ciphermq.tables.mapped import (
 from ciphermq.tables.robin_hood import RobinHood
 
 TABLE_TIMEOUT: Final = 1.0
-"""How long a reader waits for a change to finish, which normally takes microseconds. After that
-time, the writer has probably died in the middle of the change.
+"""How long a reader waits for the writer to finish a change, in seconds.
+
+A change normally takes microseconds. If it takes this long, the writer has probably died in the
+middle of it.
 """
 
 
@@ -46,17 +48,19 @@ _KINDS: Final = list(LAYOUTS)
 _SECRET_SIZE: Final = 16
 
 _COPIED: Final = 4096
-"""Records that are copied at once when a table grows."""
+"""How many records are copied in one step when a table grows."""
 _SPINS: Final = 100
-"""How often a reader retries at once. After that it sleeps between retries, so that the writer can
-run.
+"""How many times a reader retries without a pause while the writer is changing the table.
+
+After that the reader sleeps between retries, so that the writer gets CPU time.
 """
 _PAUSE: Final = 0.001
 _PATH_CHECK_INTERVAL: Final = 0.1
-"""Seconds between a reader's checks whether the path leads to a new file.
+"""Seconds between a reader's checks of whether the table's file has been replaced.
 
-The check finds a replacement that the writer could not announce in the old file. It takes longer
-than a lookup.
+The writer normally sets a flag in the old file, but can't if it is killed first or the file was
+deleted. The check covers those cases. It takes longer than a lookup, so it is not done for each
+one.
 """
 
 T = TypeVar("T")
@@ -151,7 +155,7 @@ def read_table(path: Path | str, patience: Seconds = TABLE_TIMEOUT) -> TableRead
 
 
 class _Table:
-    """An open table."""
+    """What the writer and the readers of a table have in common: the open file and its layout."""
 
     def __init__(self, file: MappedFile) -> None:
         self._use(file)
@@ -170,7 +174,11 @@ class _Table:
         self.close()
 
     def close(self) -> None:
-        """Close the file. `open_table` accepts it only if it is unchanged since a checkpoint."""
+        """Close the file.
+
+        `open_table` can open the file again only if the table has not changed since its last
+        checkpoint.
+        """
         del self._counters, self._layout
         self._file.close()
 
@@ -200,9 +208,9 @@ class _Table:
 class HashTable(_Table):
     """A hash table in a mapped file, open for writing by one thread at a time.
 
-    `create_table` and `open_table` make one. `len` gives the number of records, and leaving its
-    `with` block closes it. A method raises `TableRefused` when it finds a damaged record, and after
-    an exception has interrupted a change. The table has to be created again then.
+    `create_table` and `open_table` return such a table. `len` gives the number of records, and
+    leaving a `with` block closes the table. A method raises `TableRefused` when it finds a damaged
+    record, and after an exception has interrupted a change. The table has to be created again then.
     """
 
     def get(self, key: bytes) -> bytes | None:
@@ -381,10 +389,10 @@ class HashTable(_Table):
 class TableReader(_Table):
     """A hash table in a mapped file, open for reading while another process writes to it.
 
-    `read_table` makes one. `len` gives the number of records, and leaving its `with` block closes
-    it. A method raises `TableRefused` when it finds a damaged record, or when the writer stays in
-    the middle of a change, as a killed one does. When the table grows or is created again, the
-    reader switches to the new file.
+    `read_table` returns such a reader. `len` gives the number of records, and leaving a `with`
+    block closes the reader. A method raises `TableRefused` when it finds a damaged record, or when
+    the writer doesn't finish a change, for example because it was killed. When the table grows or
+    is created again, the reader switches to the new file.
     """
 
     def __init__(self, file: MappedFile, patience: Seconds) -> None:
@@ -418,7 +426,7 @@ class TableReader(_Table):
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Look up many keys.
 
-        The table may change between two of them.
+        The writer may change the table between the look-ups of two keys.
 
         Args:
             keys: The keys.
@@ -441,7 +449,8 @@ class TableReader(_Table):
     def items(self) -> list[tuple[bytes, bytes]]:
         """Read all records as they were at one moment.
 
-        This starts again after each change, so it suits only small tables.
+        If the writer changes the table meanwhile, the reading starts again. So this method suits
+        only small tables.
 
         Returns:
             Pairs of key and value, in no particular order.
@@ -469,8 +478,9 @@ class TableReader(_Table):
 
     def _consistently(self, read: Callable[[], T]) -> T:
         """Retry `read` until the table doesn't change during it, and return its result."""
-        # No memory barrier is needed. Between the two readings of the counter, the interpreter runs
-        # far more instructions than a processor can reorder.
+        # `read` gives a consistent result if the writer's change counter is the same before and
+        # after it (a seqlock). No memory barrier is needed, because between the two readings of the
+        # counter the interpreter runs far more instructions than a processor can reorder.
         for attempt in range(self._attempts):
             self._follow()
             before = self._counters[CHANGES]
@@ -493,7 +503,7 @@ class TableReader(_Table):
             self._reopen()
         if time.monotonic() >= self._next_path_check:
             self._next_path_check = time.monotonic() + _PATH_CHECK_INTERVAL
-            # A deleted table stays in use until the path has a table again.
+            # If the file was deleted, keep reading it until a new table appears at the path.
             with suppress(OSError, TableRefused):
                 if not self._file.is_at_path():
                     self._reopen()

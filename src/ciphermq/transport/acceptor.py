@@ -32,8 +32,9 @@ from ciphermq.transport.tls_errors import is_old_tls
 _log = get_logger("net")
 
 StartSession = Callable[[TlsConnection, str], None]
-"""Starts a session. It gets a new connection and its client id, and must attach a
-`ProtocolHandler`.
+"""A function that starts a protocol's session on a new connection.
+
+It gets the connection and the client's id, and must attach a `ProtocolHandler`.
 """
 
 Check = Callable[[bytes, ssl.SSLContext], None]
@@ -61,9 +62,8 @@ class ConnectionAcceptor:
     ) -> None:
         """Set the protocols and the limits.
 
-        `sessions` maps each ALPN protocol name to the function that starts its session.
-
-        The key None is for peers that name no protocol. Refusals are recorded in `audit`.
+        `sessions` maps each ALPN protocol name to the function that starts its session. The key
+        None is for peers that name no protocol. Refusals are recorded in `audit`.
         """
         self.refusals = refusals or Refusals(clock.now_ms)
         self._audit = audit or NoTrail()
@@ -97,7 +97,8 @@ class ConnectionAcceptor:
     def on_full(self, displace: Callable[[], bool]) -> None:
         """Register `displace`, which is called to make room when the connection limit is reached.
 
-        It should close the connection of an unauthenticated peer, and return whether it did.
+        `displace` should close the connection of an unauthenticated peer, and return whether it
+        did.
         """
         self._displacers.append(displace)
 
@@ -112,9 +113,9 @@ class ConnectionAcceptor:
         return self.accept_failure
 
     def full(self, peer: str) -> bool:
-        """Return whether there is no room for the new `peer`, and if so record it as refused.
+        """Return whether the connection limit leaves no room for `peer`. If so, log the refusal.
 
-        At the connection limit, this first tries to make room by closing the connection of an
+        At the limit, this method first tries to make room by closing the connection of an
         unauthenticated peer.
         """
         if self.connections < self.max_connections or any(each() for each in self._displacers):
@@ -177,7 +178,8 @@ class ConnectionAcceptor:
         connection.on_end(partial(self._forget, connection))
         try:
             # A client that names no protocol speaks CipherMQ 1.x, whose certificates have no
-            # extended key usage. `_start_of` refuses such a client unless 1.x is enabled.
+            # extended key usage, so don't require one. `_start_of` refuses such a client unless 1.x
+            # is enabled.
             required = connection.protocol is not None
             client = client_id_of(connection.peer_certificate, usage_required=required)
             self._check(connection.peer_certificate, context)
@@ -226,5 +228,5 @@ class ConnectionAcceptor:
 
 
 def _host(peer: str) -> str:
-    """Return the peer's address without its port, which differs with each attempt."""
+    """Return the peer's address without its port, which differs for each connection."""
     return peer.rpartition(":")[0] or peer

@@ -1,8 +1,8 @@
 """Waits for the ClientHello of a new connection, without creating any TLS state.
 
 A peer that sends nothing, or only a part of its ClientHello, costs just a file descriptor and the
-bytes that it sent. So thousands of such peers can wait without using up the limited slots for TLS
-handshakes.
+bytes that it sent. So thousands of such peers can wait without counting towards the limit on
+concurrent TLS handshakes.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ has less than 2 KiB, even with ML-KEM.
 """
 
 _MAX_RECORDS: Final = 8
-"""The most TLS records that are parsed. The data is parsed again after each read, so without this
-limit a peer could make each further byte cost thousands of records.
+"""The most TLS records that are parsed while a server waits for a complete ClientHello.
+
+All the data is parsed again after each read. Without this limit, a peer could send thousands of
+tiny records, and make the server parse them again for each further byte.
 """
 
 _HANDSHAKE_RECORD: Final = 22
@@ -30,8 +32,9 @@ _MESSAGE_HEADER: Final = 4
 def is_incomplete(data: bytes) -> bool:
     """Return whether a connection's first bytes are only the beginning of a ClientHello.
 
-    Only lengths are read (RFC 8446, sections 4 and 5.1). Data that is too long or is no handshake
-    does not count as incomplete, so that TLS gets it and decides whether it is valid.
+    Only lengths are read (RFC 8446, sections 4 and 5.1). The result is False for data that is too
+    long or is not a handshake, so that the TLS library gets such data and decides whether it is
+    valid.
     """
     if len(data) >= MAX_HELLO:
         return False
@@ -54,7 +57,7 @@ def is_incomplete(data: bytes) -> bool:
 
 
 class HelloReader:
-    """Reads from an accepted socket until there is enough for TLS to accept or refuse."""
+    """Collects the ClientHello from an accepted socket, before any TLS state is created."""
 
     def __init__(self, sock: socket.socket, peer: str) -> None:
         """Read from `sock`, which must be non-blocking."""

@@ -35,8 +35,9 @@ from ciphermq.transport.tls import ALPN
 from ciphermq.transport.tls_connection import TlsConnection
 
 _NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
-"""The look-up errors that mean that a host name does not exist. Other errors, such as a name server
-that does not answer, may be temporary.
+"""The DNS errors which mean that a host name does not exist.
+
+Other errors, such as a name server that does not answer, may be temporary.
 """
 
 
@@ -54,8 +55,8 @@ async def dial(
     """Connect to a server at `url`, exchange HELLOs, and return the connection.
 
     The server's HELLO is in the result's `hello`. If `url` lists several servers, they are tried in
-    a random order, to spread the clients. A server that is cut off from its queues is only used
-    when all others have failed.
+    a random order, to spread the clients. A server that reports that it can't reach its queues is
+    used only when all others have failed.
 
     `server_name` is the name in the server's certificate, by default the URL's host. `options` has
     the timeouts. Frames that come right after the server's HELLO may reach `on_frame` before this
@@ -108,7 +109,8 @@ def _error_of_all(errors: list[CipherMQError]) -> CipherMQError:
     outages = [each for each in errors if not _is_refusal(each)]
     last = errors[-1]
     if outages and isinstance(last, TlsFailed):
-        # Keep the TLS error, because the caller needs it to notice that its CRL has expired.
+        # Raise the TLS error, marked as temporary, and not the other server's outage. The caller
+        # needs the TLS error to notice when its own CRL has expired.
         last.temporary = True
         return last
     resolved = [each for each in outages if not isinstance(each, HostUnknown)]
@@ -154,7 +156,7 @@ async def _over_extension(
     """Connect with `transport` to the address that the TCP connection `probe` has reached.
 
     If no server listens, ZeroMQ retries for ever without reporting an error. So the caller first
-    makes the plain TCP connection `probe`, which fails with a reason in that case.
+    makes the plain TCP connection `probe`, which does report an error in that case.
     """
     try:
         where: HostPort = probe.getpeername()[:2]
@@ -196,7 +198,10 @@ async def connect_tcp(where: HostPort, limit: float) -> socket.socket:
 
 
 class _Greeting:
-    """Exchanges the HELLOs after the TLS handshake, then hands the connection to the caller."""
+    """Exchanges HELLO frames with the server after the TLS handshake.
+
+    The future `done` then gets the connection.
+    """
 
     def __init__(
         self,

@@ -54,4 +54,4 @@ class TransportExtension(Protocol):
 
 
 TRANSPORTS: Final = Seam[TransportExtension]("transports")
-"""The transports that extensions have registered, by the scheme of their URLs."""
+"""The transports that extensions have registered, by URL scheme."""

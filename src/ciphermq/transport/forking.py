@@ -24,7 +24,7 @@ AFTER_FORK: Final = (
 
 class _Abandoned(Protocol):
     def abandon(self) -> None:
-        """Mark this socket as unusable, without affecting the parent. Called in a forked child."""
+        """Mark this socket as unusable in a forked child, without affecting the parent's copy."""
 
 
 _sockets: WeakSet[socket.socket] = WeakSet()
@@ -64,8 +64,9 @@ def _after_fork() -> None:
     theirs.close()
     with ours:
         for sock in inherited:
-            # Replace the descriptor instead of closing it, so that its number stays in use.
-            # Otherwise the socket object could later close an unrelated file that got the number.
+            # In the child, replace the descriptor by a disconnected socket instead of closing it,
+            # so that its number stays in use. Otherwise an unrelated file could get the number, and
+            # the socket object would later close that file.
             os.dup2(ours.fileno(), sock.fileno(), inheritable=False)
 
 

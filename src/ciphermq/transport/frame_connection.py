@@ -25,7 +25,7 @@ from ciphermq.transport.tls_errors import where_to_look
 OnFrame = Callable[[Frame], None]
 
 _OWN_REQUEST: Final = 0
-"""The request id of the connection's own PINGs. Their answers are not passed to the session."""
+"""The request id of heartbeat PINGs. Their answers are not passed to the `on_frame` callback."""
 
 _KEEPALIVE_PING: Final = b"".join(encode(Ping(request=_OWN_REQUEST)))
 
@@ -52,8 +52,9 @@ class FrameConnection(MessageConnection):
         """The URL of the one server that `dial` has connected to. Empty on the server's side."""
         self._on_frame: OnFrame = ignore
         self.owed: Callable[[], bool] = lambda: False
-        """A callback that returns whether this side is waiting for answers. It is called regularly,
-        and a peer that owes answers gets a shorter timeout.
+        """A callback that returns whether this side is waiting for an answer from the peer.
+
+        It is called regularly. While an answer is due, a silent peer times out sooner.
         """
         self._replacing = False
         self._ticked = clock.source.monotonic()
@@ -123,7 +124,10 @@ class FrameConnection(MessageConnection):
             self._tls.close()
 
     def _key_limit_reached(self, records: int) -> None:
-        """Ask for a new connection, and abort this one if it reaches twice the record limit."""
+        """Ask for a reconnect, because the TLS keys have encrypted too many records.
+
+        If the connection is still in use at twice `options.tls_records`, abort it.
+        """
         if not self._replacing:
             self._replacing = True
             frame = Reconnect(reason="this connection has reached the limit of its TLS keys")
@@ -181,7 +185,7 @@ class FrameConnection(MessageConnection):
             self._read(paused=self._paused, stopped=True)
 
     def send_if_blocked(self) -> None:
-        """Send a PING if the event loop has been blocked for long. Called from another thread.
+        """Send a PING if the event loop has been blocked for a while. Another thread calls this.
 
         The PING keeps the server from treating this client as dead.
         """

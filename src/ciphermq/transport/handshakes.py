@@ -36,16 +36,19 @@ from ciphermq.transport.tcp_connection import TcpTlsConnection
 from ciphermq.transport.tls_connection import HTTP_STARTS, ReadBuffers, TlsConnection
 
 STALL: Final = 1.0
-"""The seconds after which a handshake counts as stalled. That is enough for three round trips to
-the other side of the earth.
+"""The seconds after which an unfinished TLS handshake may be closed to make room for another.
+
+That is enough for three round trips to the other side of the earth.
 """
 
 GRACE_PER_PEER: Final = 0.0005
-"""A new connection's grace period, in seconds for each connection that is silent.
+"""A new connection's grace period, in seconds for each connection that awaits its ClientHello.
 
-A client needs a moment to send its ClientHello, and can't be displaced during the grace period. The
-period is proportional to the number of silent connections. So 2,000 peers a second pass through the
-silent stage, however few places it has, and the kernel's queue keeps moving.
+At the connection limit, the oldest connection without a ClientHello is closed to make room for a
+new one. But a real client needs a moment to send its ClientHello, so it is safe during the grace
+period. With N such connections the period is N * 0.0005 s, so all N can be replaced in that time.
+The server therefore accepts 2,000 connections a second even if N is small, and the kernel's accept
+queue keeps moving.
 """
 
 _MAX_STARTS: Final = 4
@@ -67,7 +70,7 @@ class _AcceptedConnection(TcpTlsConnection):
 
 
 class _Pending(HelloReader):
-    """An accepted connection whose handshake is not finished: silent, queued or active."""
+    """An accepted connection whose TLS handshake has not begun, or is not finished."""
 
     timeout: asyncio.TimerHandle
     accepted_at = 0.0
@@ -82,7 +85,10 @@ class _Pending(HelloReader):
 
 
 class _RoundRobin:
-    """A queue of connections that serves their hosts round-robin, and each host's in order."""
+    """A queue of connections that is fair between client hosts.
+
+    Hosts are served round-robin, and the connections from one host are served in order.
+    """
 
     def __init__(self) -> None:
         self._hosts: OrderedDict[str, OrderedDict[_Pending, None]] = OrderedDict()
@@ -145,7 +151,11 @@ class PendingHandshakes:
             pending.watch(partial(self._read, pending))
 
     def backpressure(self) -> float:
-        """Return the seconds to wait before accepting another connection, or 0 to accept now."""
+        """Return the seconds to wait before accepting another connection, or 0 to accept now.
+
+        At the connection limit, a new connection replaces the oldest one that has sent no complete
+        ClientHello. The wait gives that connection time to send it.
+        """
         if not self._silent or self._acceptor.connections < self._acceptor.max_connections:
             return 0
         grace = min(STALL, len(self._silent) * GRACE_PER_PEER)
@@ -153,14 +163,18 @@ class PendingHandshakes:
         return max(0, oldest.accepted_at + grace - asyncio.get_running_loop().time())
 
     def close(self) -> None:
-        """End all connections."""
+        """End all connections whose handshakes are not finished."""
         for pending in [*self._queued, *self._silent, *self._active]:
             self._end(pending)
 
     # --- the stages -------------------------------------------------------------------------
 
     def _read(self, pending: _Pending) -> bool:
-        """Read from a connection in the silent stage, and return whether it has left that stage."""
+        """Read more of a connection's ClientHello, and return whether the wait for it is over.
+
+        A connection with a complete ClientHello is queued for its handshake. If the peer has
+        disconnected, the failure is recorded.
+        """
         if not pending.read():
             return False
         if pending.ended:
@@ -192,7 +206,8 @@ class PendingHandshakes:
         self._start_soon()
 
     def _start(self, pending: _Pending) -> None:
-        # The peer has given up while it was queued, so don't spend a signature on it.
+        # If the peer has disconnected while it was queued, skip the handshake, which would cost a
+        # signature.
         if pending.has_left():
             self._fail(pending, EOFError(), probed=pending.data[:2] in HTTP_STARTS)
             return
@@ -222,7 +237,8 @@ class PendingHandshakes:
             self._forget(pending)
             self._acceptor.refused(pending.peer, ConnectionLost(str(error)))
             return
-        # The connection was aborted while it had no transport to close, so abort it again now.
+        # If the connection was aborted during the await, it had no transport to close yet. So abort
+        # it again now.
         if pending.aborted:
             connection.abort()
 
@@ -247,8 +263,8 @@ class PendingHandshakes:
         """Close one unauthenticated connection to make room, and return whether that worked."""
         while self._silent:
             oldest, before = next(iter(self._silent)), self._acceptor.connections
-            # Read once more before displacing it, because its ClientHello may have arrived without
-            # the event loop having reported that yet.
+            # Read from the oldest connection once more before closing it. Its ClientHello may have
+            # arrived although the event loop has not reported that yet.
             if not self._read(oldest):
                 self._displace(oldest)
             if self._acceptor.connections < before:
@@ -262,7 +278,7 @@ class PendingHandshakes:
         return True
 
     def _until_stalled(self) -> float:
-        """Return the seconds until the oldest active handshake may be displaced."""
+        """Return the seconds until the oldest running handshake may be closed to make room."""
         since = max(next(iter(self._active)).active_since, self._succeeded_at)
         return since + STALL - asyncio.get_running_loop().time()
 
@@ -293,7 +309,10 @@ class PendingHandshakes:
             pending.connection.abort(error)
 
     def _forget(self, pending: _Pending) -> None:
-        """Remove the connection from its stage, which frees its slot. Further calls do nothing."""
+        """Stop tracking a connection, so that it no longer counts towards the handshake limits.
+
+        Further calls for the same connection do nothing.
+        """
         for stage in (self._silent, self._queued, self._active):
             if pending in stage:
                 del stage[pending]

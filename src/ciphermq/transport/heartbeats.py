@@ -14,13 +14,10 @@ SILENT_HEARTBEATS: Final = 3
 """A peer counts as dead when it has sent nothing for this many heartbeat intervals."""
 
 ASKED_AFTER: Final = 0.25
-"""A peer that owes an answer gets a PING when it has sent nothing for this many heartbeat
-intervals.
-"""
+"""While an answer is awaited, a PING is sent after this many heartbeat intervals of silence."""
 
 UNANSWERED_HEARTBEATS: Final = 1.3
-"""A peer that owes an answer counts as dead when it has sent nothing for this many heartbeat
-intervals.
+"""While an answer is awaited, the peer counts as dead after this many silent heartbeat intervals.
 
 The value must be above 1. A peer that has stopped reading because its disk is too slow does not
 answer PINGs, but it sends a PING of its own after one interval.
@@ -66,7 +63,7 @@ class Keepalive:
             self._frame_since = now if self._frame_since is not None else None
 
     def owed(self, now: float, *, answers: bool) -> None:
-        """Record whether the peer owes any `answers`. If it does, its timeout is shorter."""
+        """Record whether this side is waiting for `answers`. If so, the peer times out sooner."""
         if not answers:
             self._owed_since = None
         elif self._owed_since is None:
@@ -77,8 +74,8 @@ class Keepalive:
         interval, received_data = self._options.heartbeat, self._received_at
         if self._owed_since is not None:
             interval, received_data = interval * ASKED_AFTER, max(received_data, self._owed_since)
-        # A side that has stopped reading receives nothing, so it sends PINGs too. They tell the
-        # peer that this side is alive.
+        # If this side has stopped reading, it receives nothing, so it sends PINGs as if the peer
+        # were silent. That is intended: the PINGs tell the peer that this side is alive.
         if now - received_data < interval or now - self._pinged < interval:
             return False
         self._pinged = now

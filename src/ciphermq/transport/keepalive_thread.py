@@ -24,7 +24,10 @@ _connections: WeakSet[FrameConnection] = WeakSet()
 _lock = threading.Lock()
 _thread: threading.Thread | None = None
 _connection_added = threading.Event()
-"""Wakes the thread when a connection is added, whose heartbeat interval may be the shortest."""
+"""Wakes the thread when a connection is added.
+
+The new connection may have a shorter heartbeat interval, so the thread must recompute its sleep.
+"""
 
 
 def keep_alive(connection: FrameConnection) -> None:

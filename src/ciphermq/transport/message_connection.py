@@ -1,8 +1,9 @@
 """The part of a connection that all protocols share: write coalescing, backpressure, timeouts.
 
 Everything sent in one iteration of the event loop is written together, so that small frames share
-TLS records and packets. A frame that may linger waits to be written with the next frame that may
-not. An urgent frame is written at once, together with all frames before it.
+TLS records and packets. A frame that is sent with `linger` is held back for up to that many
+seconds, to share a write with a later frame. An urgent frame is written at once, together with all
+frames before it.
 
 If too much output is waiting for a peer that does not read, the connection can stop reading from
 that peer too. One timer checks all timeouts. When the connection ends, `on_lost` is called once
@@ -24,7 +25,7 @@ from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_connection import TlsConnection
 
 _SAFE_WRITE_SIZE: Final = 16 * 1024
-"""The number of bytes that a writable socket accepts in one write, without blocking."""
+"""The number of bytes that a socket is assumed to accept in one write when it is writable."""
 
 OnLost = Callable[[CipherMQError | None], None]
 
@@ -75,7 +76,7 @@ class MessageConnection(ABC):
         self._queued = 0
         self._flush_due = False
         self._flush_timer: asyncio.TimerHandle | None = None
-        """The timer that writes lingering frames when their time is up."""
+        """The timer that writes frames that are held back to share a write with later frames."""
         self._paused = False
         self._stopped = False
 
@@ -91,7 +92,7 @@ class MessageConnection(ABC):
 
     @abstractmethod
     def _key_limit_reached(self, records: int) -> None:
-        """Replace or end the connection, whose TLS keys are nearly used up.
+        """Replace or end the connection, because its TLS keys have reached their usage limit.
 
         The keys have encrypted at least `options.tls_records` records, and AES-GCM is not safe for
         many more.
@@ -164,7 +165,7 @@ class MessageConnection(ABC):
     # --- while the event loop is blocked ----------------------------------------------------
 
     def _send_from_thread(self, data: Buffer) -> None:
-        """Send `data` from another thread, while the event loop is blocked.
+        """Send `data` while the event loop is blocked. Another thread calls this method.
 
         If only a little output is queued, that output is sent too, before `data`.
         """
@@ -190,7 +191,7 @@ class MessageConnection(ABC):
         self._tls.abort(error)
 
     def _abort_later(self, error: CipherMQError) -> None:
-        """Call `abort` after `options.linger`, unless the connection has ended by then."""
+        """Call `abort` in `options.linger` seconds, unless the connection has ended by then."""
         self._closer = self._loop.call_later(self.options.linger, self.abort, error)
 
     # --- receiving --------------------------------------------------------------------------
@@ -226,7 +227,10 @@ class MessageConnection(ABC):
             self._drained()
 
     def _drained(self) -> None:
-        """Resume reading and notify the session, now that `writable` has become True."""
+        """Call `on_writable`, now that the unsent output has drained.
+
+        If reading had stopped because of that output, resume it.
+        """
         self._read(paused=self._paused, stopped=False)
         self._on_writable()
 

@@ -22,8 +22,9 @@ WRITE_STALL_TIMEOUT: Final = 60.0
 queues."""
 
 WRITE_HIGH_WATER: Final = 4 * limits.MIB  # limit
-"""A connection gets no more deliveries while it has more unsent bytes than this. That is a few
-batches, which is enough to keep a fast network busy.
+"""The broker sends no more deliveries on a connection that has more unsent bytes than this.
+
+The amount is a few batches, which is enough to keep a fast network busy.
 """
 
 MAX_UNSENT: Final = 16 * limits.MIB
@@ -52,6 +53,6 @@ class LinkOptions:
 
     @property
     def tick(self) -> float:
-        """The seconds between checks of the timeouts, a quarter of the shortest one checked."""
+        """The seconds between checks of the timeouts: a quarter of the shortest timeout checked."""
         times = (self.handshake_timeout, self.frame_timeout, self.heartbeat)
         return min(*times, self.write_stall_timeout) / 4

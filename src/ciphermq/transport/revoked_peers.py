@@ -1,8 +1,8 @@
 """Makes a TLS context refuse peers that are revoked by a CRL which OpenSSL does not use.
 
-OpenSSL chooses one CRL of each CA, by its dates. But the revocations in CRLs that are set aside
-count too (see `crypto.pki.crl_merge`). So this module checks those CRLs when OpenSSL's handshake
-has ended, before any data is read or written.
+OpenSSL chooses one CRL of each CA, by its dates. But the revocations in some other CRLs count too,
+such as a newer CRL that is dated in the future (see `crypto.pki.crl_merge`). So this module checks
+those CRLs when OpenSSL's handshake has ended, before any data is read or written.
 """
 
 from __future__ import annotations
@@ -73,7 +73,8 @@ def _checking(base: Any) -> Any:
         session.is_checked = True
 
     # If the caller never calls `do_handshake`, OpenSSL does the handshake implicitly at the first
-    # read or write, which would skip the check. So wrap those methods too.
+    # read or write, which would skip the revocation check. So wrap the methods for reading and
+    # writing too.
     names_of_io = [name for name in ("read", "write", "send") if hasattr(base, name)]
     members = {name: _after_handshake(getattr(base, name)) for name in names_of_io}
     return type(

@@ -35,8 +35,8 @@ async def connect(where: HostPort) -> socket.socket:
     """Connect to the first of the host's addresses that answers. Raises `OSError`."""
     last: OSError | None = None
     # Look up the name in our own thread, not with the event loop. asyncio's look-up fails once the
-    # main thread has ended. uvloop's leaves threads behind that crash a forked child when it exits.
-    # uvloop's `sock_connect` also looks up names, so `_connect_socket` avoids it too.
+    # main thread has ended. uvloop's look-up leaves threads behind that crash a forked child when
+    # it exits. uvloop's `sock_connect` also looks up names, so `_connect_socket` avoids it too.
     addresses = await in_thread(socket.getaddrinfo, *where, type=socket.SOCK_STREAM)
     for family, kind, number, _, name in addresses:
         sock = socket.socket(family, kind, number)
@@ -72,5 +72,5 @@ async def _connect_socket(sock: socket.socket, name: Any) -> None:
 
 
 def duplicate(descriptor: int) -> socket.socket:
-    """Return a socket object with a duplicate of a descriptor that a library owns."""
+    """Return a socket object for a duplicate of `descriptor`. The original stays open."""
     return socket.socket(fileno=os.dup(descriptor))

@@ -23,8 +23,9 @@ from ciphermq.transport.tls_connection import (
 from ciphermq.transport.tls_pump import CHUNK, Buffer, TlsPump
 
 _MAX_READ_AHEAD: Final = 1024
-"""The most reads of `CHUNK` bytes that are buffered while the event loop is blocked. That makes 64
-MiB, twice the amount of deliveries that a client holds at once.
+"""The most reads of `CHUNK` bytes that another thread buffers while the event loop is blocked.
+
+That makes 64 MiB, which is twice the size of the deliveries that a client holds at once.
 """
 
 
@@ -56,7 +57,7 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
         self._filling = False
         """Whether the transport is reading into the buffer now."""
         self._reading_paused = False
-        """Whether the handler has paused reading."""
+        """Whether the protocol handler has called `pause_reading`."""
         self._early: deque[bytes] = deque()
         """The data that another thread has read while the event loop was blocked."""
 
@@ -72,8 +73,8 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
 
     def write(self, parts: Iterable[Buffer]) -> None:
         pump, encrypted, high_water = self._pump, list[bytes](), self.options.write_high_water
-        # After a bad TLS record, the handler may still answer earlier data until its `lost` is
-        # called. Drop those writes.
+        # After a bad TLS record, the protocol handler may still answer earlier data, until it is
+        # told that the connection is lost. Drop those writes.
         if self._discarding or pump.error is not None:
             return
         with self.lock:
@@ -114,11 +115,11 @@ class TcpTlsConnection(TlsConnection, asyncio.BufferedProtocol):
     # --- while the event loop is blocked ----------------------------------------------------
 
     def exchange(self, data: Buffer) -> bool:
-        """Send `data` and read waiting input from another thread, while the event loop is blocked.
+        """Send `data`, and buffer any input that has arrived, while the event loop is blocked.
 
-        Return whether `data` was sent, which is only possible if the transport has nothing else to
-        send. Reading matters too, because a server closes a connection that it can't write to for
-        long.
+        Another thread calls this method. It returns whether `data` was sent, which is only possible
+        if the transport has nothing else to send. The input must be read too, because a server
+        closes a connection whose client reads nothing for a long time.
         """
         with self.lock:
             if self._discarding or self._ended.done() or self._loop.is_closed():

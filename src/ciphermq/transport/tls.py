@@ -1,9 +1,9 @@
-"""TLS contexts for both sides: each presents a certificate, and CRLs are checked.
+"""Creates the TLS contexts of servers and clients, with certificates on both sides and CRLs.
 
 Only TLS 1.3 is allowed, except that clients of CipherMQ 1.x may use TLS 1.2.
 
 Brokers issue no session tickets. A resumed session would skip the certificate check, so a client
-that has been revoked since could still connect.
+could still connect after its certificate was revoked.
 """
 
 from __future__ import annotations

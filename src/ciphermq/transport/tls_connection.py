@@ -1,8 +1,8 @@
 """TLS with a peer, over TCP or another transport.
 
 A `TlsConnection` decrypts into the buffers of a `ProtocolHandler`. The TLS handshake decides the
-protocol (ALPN), so the handler is attached after it. `tcp_connection` defines the subclass for TCP;
-other transports bring their own.
+protocol (ALPN), so the handler is attached after the handshake. `tcp_connection` defines the
+subclass for TCP; other transports bring their own.
 """
 
 from __future__ import annotations
@@ -40,11 +40,14 @@ class ProtocolHandler(Protocol):
         """Continue writing. Called when `TlsConnection.writable` has become True."""
 
     def lost(self, error: BaseException | None) -> None:
-        """Clean up after the connection has ended. `error` is None if the peer ended it."""
+        """Clean up after the connection has ended.
+
+        `error` is the reason, or None if the connection ended without an error.
+        """
 
 
 class ReadBuffers:
-    """Buffers for reading.
+    """The buffers that connections read and decrypt into.
 
     All connections of an event loop can share one set, because nothing stays in the buffers between
     reads.
@@ -86,7 +89,10 @@ class TlsConnection(ABC):
         high-water mark, and True again when enough of that output has been sent.
         """
         self.lock = threading.RLock()
-        """Held during all encryption, decryption and writing, which another thread may do too."""
+        """The lock for encrypting, decrypting and writing.
+
+        The keep-alive thread does those things too, while the event loop is blocked.
+        """
         self._pump = pump
         self._on_secure = on_secure
         self._on_failed = on_failed
@@ -160,9 +166,10 @@ class TlsConnection(ABC):
         """Encrypt and send `parts`. Each has at most `CHUNK` bytes, and begins a new TLS record."""
 
     def exchange(self, data: Buffer) -> bool:
-        """Send `data` and read waiting input from another thread, while the event loop is blocked.
+        """Send `data`, and buffer any input that has arrived, while the event loop is blocked.
 
-        Return False if `data` can't be sent now, or if the transport doesn't support this.
+        Another thread calls this method. Return False if `data` can't be sent now, or if the
+        transport doesn't support this.
         """
         del data
         return False
@@ -194,7 +201,7 @@ class TlsConnection(ABC):
 
     @abstractmethod
     def _write_alert(self) -> bool:
-        """Send OpenSSL's own output, such as an alert, and return whether there was any."""
+        """Send OpenSSL's pending handshake messages or alert. Return whether there were any."""
 
     def _handshake(self) -> bool:
         """Continue the handshake. Return whether it is finished and a handler is attached."""
@@ -214,12 +221,13 @@ class TlsConnection(ABC):
                 got = pump.fill(buffer)
                 if got:
                     handler.buffer_updated(got)
-                # A short read means that no data is left. But after an error, go round once more,
-                # so that `fill` raises it.
+                # A short read means that no data is left. But if `fill` has met an error after the
+                # data, call it once more, so that it raises the error.
                 if got < len(buffer) and pump.error is None:
                     break
         finally:
-            pump.unread = NOTHING  # the next connection's read overwrites that shared buffer
+            # `unread` points into a shared buffer, which the next connection's read overwrites.
+            pump.unread = NOTHING
             handler.received()  # data that came before an error is still valid
 
     def _set_reason(self, error: ssl.SSLError) -> None:

@@ -73,7 +73,7 @@ prefix. Each text continues a sentence that begins "the peer".
 """
 
 _UNEXPLAINED: Final = frozenset({"CERTIFICATE_UNKNOWN", "ACCESS_DENIED", "INTERNAL_ERROR"})
-"""The alerts that don't say what is wrong, so that only the peer can know the reason."""
+"""The TLS alerts that don't say what is wrong. Only the peer's own log can give the reason."""
 
 _REFUSALS: Final = frozenset(_ALERTS) - {"INTERNAL_ERROR", "BAD_RECORD_MAC"}
 """The alerts which mean that the peer refuses this side's certificate or settings."""

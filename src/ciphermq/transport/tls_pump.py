@@ -76,11 +76,11 @@ class TlsPump:
         """A function that takes and returns the bytes that must be sent to the network now."""
         self._start = b""
         self.unread = NOTHING
-        """Bytes from the network, of any size, that the caller hands to `fill` instead of
-        `receive`.
+        """Bytes from the network, of any size, that `fill` is to decrypt.
 
-        `fill` passes them to OpenSSL as it needs them. That is faster than calling `receive` for
-        each `CHUNK`, because OpenSSL would run into an incomplete record at the end of each. The
+        After the handshake, the caller can set this attribute instead of calling `receive`. `fill`
+        passes the bytes to OpenSSL as it needs them. That is faster than calling `receive` for each
+        `CHUNK`, because OpenSSL would run into an incomplete record at the end of each chunk. The
         caller must call `fill` until it returns less than a full buffer, and may then reuse the
         bytes' memory.
         """
@@ -98,7 +98,7 @@ class TlsPump:
     # --- ciphertext -------------------------------------------------------------------------
 
     def receive(self, data: Buffer) -> None:
-        """Process bytes from the network."""
+        """Give OpenSSL bytes from the network, for `handshake` or `fill` to process."""
         if len(self._start) < _START:
             self._start += bytes(data[:_START])
         self._incoming.write(data)
@@ -139,7 +139,8 @@ class TlsPump:
         at, size = 0, len(buffer)
         try:
             # Call OpenSSL only if it may have more data. A call that finds nothing costs as much as
-            # reading a record, and nearly all network reads bring just one record.
+            # decrypting a record. Nearly all network reads bring just one record, so an extra call
+            # would double the cost.
             while at < size:
                 if (waiting := incoming.pending) < _LARGEST_RECORD and (unread := self.unread):
                     self.unread = unread[incoming.write(unread[: CHUNK - waiting]) :]

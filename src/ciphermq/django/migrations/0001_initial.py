@@ -1,6 +1,7 @@
-"""The migration of 2.0.0b3. Like the later ones, it brings the tables up to the installed release.
+"""The first migration, from 2.0.0b3.
 
-Django runs a migration only once, so each change to the tables needs another one like this.
+Like the later migrations, it creates or upgrades CipherMQ's tables to match the installed release.
+Django runs a migration only once, so each change to the tables needs another migration like this.
 """
 
 from django.db.migrations import Migration as BaseMigration
@@ -9,7 +10,7 @@ from ciphermq.django.tables import UpdateTables
 
 
 class Migration(BaseMigration):
-    """Creates the tables, or takes over those that exist."""
+    """Creates CipherMQ's tables, or upgrades them if they already exist."""
 
     initial = True
     operations = (UpdateTables(),)

@@ -6,11 +6,11 @@ from ciphermq.django.tables import UpdateTables
 
 
 class ServiceTables(BaseMigration):
-    """Adds what the first migration has not created."""
+    """Creates or upgrades CipherMQ's tables, in a database that has had the first migration."""
 
     dependencies = (("ciphermq", "0001_initial"),)
     operations = (UpdateTables(),)
 
 
 Migration = ServiceTables
-"""The name that Django looks for."""
+"""Django loads a migration by the name `Migration`."""

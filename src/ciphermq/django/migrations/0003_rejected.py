@@ -6,11 +6,11 @@ from ciphermq.django.tables import UpdateTables
 
 
 class RejectedTable(BaseMigration):
-    """Adds what the earlier migrations have not created."""
+    """Creates or upgrades CipherMQ's tables, in a database that has had the earlier migrations."""
 
     dependencies = (("ciphermq", "0002_service"),)
     operations = (UpdateTables(),)
 
 
 Migration = RejectedTable
-"""The name that Django looks for."""
+"""Django loads a migration by the name `Migration`."""

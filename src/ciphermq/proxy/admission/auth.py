@@ -1,5 +1,4 @@
-"""The client for the authentication service, which is asked about each new session in protobuf over
-HTTP.
+"""Asks the external authentication service about each new session, in protobuf over HTTP.
 
 The messages are amqpprox's (proto3; empty and zero fields are omitted)::
 
@@ -37,7 +36,7 @@ _log = get_logger("proxy.auth")
 
 
 class AuthReply(NamedTuple):
-    """The service's answer."""
+    """The authentication service's answer about one client."""
 
     allowed: bool
     reason: str = ""
@@ -184,7 +183,8 @@ class Authenticator:
                 max_connections=PROXY_AUTH_CONNECTIONS,
                 max_keepalive_connections=PROXY_AUTH_CONNECTIONS,
             )
-            # Ignore http_proxy in the environment: it isn't meant for this service.
+            # Ignore http_proxy in the environment (`trust_env=False`), because that setting isn't
+            # meant for the authentication service.
             late = limits.PROXY_AUTH_TIMEOUT
             self._client = httpx.AsyncClient(limits=bounds, trust_env=False, timeout=late)
         where = f"{self.service.host}:{self.service.port}"

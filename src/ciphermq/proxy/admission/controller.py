@@ -42,13 +42,16 @@ class ClientRules(NamedTuple):
     mapped: bool
     paused: bool
     limited: bool
-    """Whether the supervisor, which counts across all workers, must be asked about each client."""
+    """Whether the virtual host has connection limits.
+
+    If so, the supervisor must be asked about each client, because it counts across all workers.
+    """
     admission: Admission
-    """The result for an admitted client, unless authentication or reverse DNS adds to it."""
+    """The `Admission` that each admitted client gets, unless authentication or DNS adds to it."""
 
 
 class ClientRulesByVhost(dict[str, ClientRules]):
-    """One configuration's rules, computed when the first client of a virtual host connects."""
+    """A cache of each virtual host's `ClientRules`, computed when its first client connects."""
 
     def __init__(self, configuration: Configuration) -> None:
         super().__init__()
@@ -86,11 +89,11 @@ class AdmissionController:
         self._vhosts: dict[int, str] = {}
         """The virtual host of each session that counts towards its limits."""
         self._asking: dict[int, asyncio.Future[LimitDecision]] = {}
-        """Pending requests to the supervisor, by session."""
+        """The limit checks that the supervisor has not answered yet, by session number."""
         self._authenticator: Authenticator | None = None
         self._closing: set[asyncio.Task[None]] = set()
         self.sealing: SealingService | None = None
-        """The current sealing service; None if sealing is not configured."""
+        """The service that encrypts and decrypts messages, or None if that is not configured."""
         self._logs_clients = False
         """Whether the log level calls for a line about each client."""
         self.update(configuration)
@@ -156,14 +159,14 @@ class AdmissionController:
         )
 
     def release(self, number: int) -> None:
-        """Release the slot of a session that has ended, whether or not it was admitted."""
+        """Stop counting an ended session towards its limits. It need not have been admitted."""
         asking = self._asking.pop(number, None)
         if asking is None:
             self._uncount_and_tell(number)
         else:
-            # The supervisor has not decided about this session yet, so wait for its answer. It
-            # doesn't count a refused session, and reporting the end of such a session would make
-            # its count too low.
+            # The supervisor has not decided about this session yet, so wait for its answer. If it
+            # refuses the session, it never counts it. Reporting that session's end would then make
+            # the supervisor's count too low.
             asking.add_done_callback(partial(self._on_late_answer, number))
 
     async def _authenticate(self, request: ConnectionRequest) -> Admission:
@@ -180,7 +183,7 @@ class AdmissionController:
             admission = Admission()
         if not external or name is None:
             return admission
-        # The client's EXTERNAL must never reach the broker. The broker sees the proxy's
+        # Never forward the SASL mechanism EXTERNAL to the broker. The broker sees the proxy's
         # certificate, so the client would get the proxy's identity.
         user = self._configuration.external.get(name)
         if user is None:
@@ -228,7 +231,7 @@ class AdmissionController:
         old, service = self._authenticator, self._configuration.auth
         self._authenticator = Authenticator(service) if service is not None else None
         if old is not None:
-            # Let requests in flight finish first.
+            # Close the old authentication client only after its requests in flight have finished.
             task = asyncio.get_running_loop().create_task(old.close(limits.PROXY_AUTH_TIMEOUT))
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)

@@ -10,8 +10,10 @@ from typing import Final
 from ciphermq.proxy import limits
 
 PROXY_NAMES_AT_ONCE: Final = 2
-"""Concurrent reverse DNS lookups. The resolver has four threads, which backend lookups also
-need."""
+"""The most concurrent reverse DNS lookups.
+
+The resolver has four threads, and some must stay free for looking up the backends.
+"""
 
 
 class Hostnames:
@@ -37,13 +39,15 @@ class Hostnames:
             return known[0]
         task = self._asking.get(address)
         if task is None:
-            # Each lookup blocks a resolver thread for as long as DNS takes.
+            # Each lookup blocks one of the few resolver threads for as long as DNS takes. So if
+            # enough lookups are running, don't start another.
             if len(self._asking) >= PROXY_NAMES_AT_ONCE:
                 return self.known(address)
             task = loop.create_task(self._ask(address))
             self._asking[address] = task
             task.add_done_callback(lambda _: self._asking.pop(address, None))
-        # The lookup continues after the timeout, so that the next client benefits.
+        # If the wait times out, the lookup continues, and caches the name for the next client from
+        # this address.
         await asyncio.wait([task], timeout=limits.PROXY_NAME_TIMEOUT)
         return self.known(address)
 

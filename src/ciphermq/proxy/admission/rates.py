@@ -45,17 +45,17 @@ class TokenBucket:
         return -tokens / self.rate if tokens < 0 else 0.0
 
     def is_full(self, now: float) -> bool:
-        """Whether the bucket is full, and so equal to a new one."""
+        """Return whether the bucket is full, so that a new bucket could replace it."""
         return self._fill(now) >= self.rate
 
     @property
     def read_size(self) -> int:
-        """The maximum read size that keeps the flow smooth."""
+        """The most bytes to read at once, so that a rate-limited client's data flows evenly."""
         return max(_LEAST_READ, int(self.rate) // _READS_A_SECOND)
 
 
 class RateAlarm:
-    """Detects seconds in which more than `rate` bytes arrived, once for each such second."""
+    """Detects when more than `rate` bytes arrive within a second, at most once for each second."""
 
     __slots__ = ("_count", "_reported", "_since", "rate")
 
@@ -84,13 +84,13 @@ class LimitDecision(NamedTuple):
     """The result of checking a new connection against the limits."""
 
     refusal: str = ""
-    """The reason for the client. If it is empty, the connection is admitted and holds a slot."""
+    """Why the connection is refused, as a message for the client. Empty if it is admitted."""
     alarms: tuple[str, ...] = ()
     """Alarm messages for the log."""
 
 
 PROXY_RATES: Final = 10_000
-"""Token buckets for virtual hosts that may accumulate before idle ones are removed."""
+"""How many virtual hosts may have a token bucket before the idle buckets are removed."""
 
 
 class ConnectionLimits:
@@ -109,7 +109,7 @@ class ConnectionLimits:
     def admit(
         self, configuration: Configuration, vhost: str, holder: Hashable, now: float
     ) -> LimitDecision:
-        """Check a new connection. An admitted one holds a slot until `release`."""
+        """Check a new connection against the limits. If admitted, it counts until `release`."""
         alarms: list[str] = []
         for kind in (*CAPS, *RATES):
             limit = configuration.limit(kind, vhost)
@@ -131,8 +131,8 @@ class ConnectionLimits:
             if len(buckets) >= self._sweep[kind]:
                 for name in [name for name, one in buckets.items() if one.is_full(now)]:
                     del buckets[name]
-                # Unauthenticated peers choose the vhost names, so a sweep must not run for every
-                # new name. Wait until the number of buckets has doubled.
+                # Unauthenticated peers choose the vhost names, so don't scan all buckets again for
+                # every new name. Wait until the number of buckets has doubled.
                 self._sweep[kind] = max(PROXY_RATES, 2 * len(buckets))
             bucket = buckets[vhost] = TokenBucket(limit, now)
         return bucket.take(now)
@@ -141,15 +141,18 @@ class ConnectionLimits:
         return sum(slots[vhost] for slots in self._held.values())
 
     def release(self, vhost: str, holder: Hashable) -> None:
-        """Release the slot of an admitted connection."""
+        """Stop counting an admitted connection, which has ended."""
         slots = self._held[holder]
         slots[vhost] -= 1
         if slots[vhost] <= 0:
             del slots[vhost]
 
     def recount(self, holder: Hashable, held: Mapping[str, int]) -> None:
-        """Replace a worker's counts with its own report. A limit may have been set after its
-        connections were opened."""
+        """Replace a worker's connection counts by the counts that the worker has reported.
+
+        Connections to a virtual host without limits are not counted here, so this is needed when a
+        limit is set later.
+        """
         self._held[holder] = Counter({vhost: number for vhost, number in held.items() if number})
 
     def forget(self, holder: Hashable) -> None:

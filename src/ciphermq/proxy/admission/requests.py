@@ -1,4 +1,4 @@
-"""A client's request for admission, and the grant that answers it."""
+"""The data about a client that asks for admission, and the result if it is admitted."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Credentials(bytes):
 
 
 class ConnectionRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """The details of a client after its Open, before a broker is chosen."""
+    """What is known about a client after its Connection.Open, before a broker is chosen."""
 
     vhost: str
     client: str
@@ -51,7 +51,10 @@ class Admission:
     auth_reason: str | None = None
     """The authentication service's reason. The broker gets it as the property `amqpprox_auth`."""
     client_name: str | None = None
-    """The host name (reverse DNS) that replaces the client's address in `amqpprox_client`."""
+    """The client's host name from reverse DNS.
+
+    The broker gets it instead of the client's address, in the property `amqpprox_client`.
+    """
     data_rate: int | None = None
     """The limit on bytes a second from the client. A faster client is slowed down."""
     data_rate_alarm: int | None = None

@@ -43,7 +43,7 @@ _HEALTH: Final = Struct("=255sQIdd64s")
 _SESSIONS: Final = Struct("=255sI")
 """An entry of the sessions table: the backend's name, and its number of sessions."""
 _WITHOUT_COUNTS: Final = frozenset({"round-robin", "client-hash"})
-"""Selectors that don't look at the numbers of sessions."""
+"""The backend selection policies that don't need to know how many sessions each backend has."""
 
 _log = get_logger("proxy.worker")
 
@@ -131,8 +131,8 @@ def _has_writer(table: TableReader) -> bool:
 class SharedHealth(Health):
     """Backend health, merged from all workers.
 
-    Each worker keeps an event counter for each backend, and adopts another worker's state when that
-    worker's counter is higher.
+    Each worker counts the changes in each backend's health. A higher count means newer information,
+    so a worker adopts the state and the count of another worker whose count is higher.
     """
 
     def __init__(self, table: SharedTable) -> None:
@@ -140,7 +140,7 @@ class SharedHealth(Health):
         self._table = table
         self._events: Counter[str] = Counter()
         self._read: dict[int, tuple[TableReader, int]] = {}
-        """Each worker's table, and its change counter at the last read."""
+        """Each other worker's health table, and the table's change counter at the last read."""
 
     def learn(self, configuration: Configuration, now: float) -> None:
         """Merge the other workers' updates."""
@@ -194,7 +194,7 @@ class SharedHealth(Health):
 
 
 class SharedRouter(Router):
-    """A router that uses the health and session counts of all workers."""
+    """A router that chooses backends by the health and session counts of all workers."""
 
     health: SharedHealth
 
@@ -205,7 +205,10 @@ class SharedRouter(Router):
         workers: int,
         log_error: Callable[[str], None],
     ) -> None:
-        """Raises `OSError` or `TableError` if shared memory is unavailable."""
+        """Create this worker's shared tables.
+
+        Raises `OSError` or `TableError` if shared memory is unavailable.
+        """
         super().__init__(configuration, start=worker, log_error=log_error)
         self._directory = _directory()
         health, sessions = (
@@ -215,7 +218,7 @@ class SharedRouter(Router):
         self.health = SharedHealth(health)
         self._tables = health, sessions
         self._own: Counter[str] = Counter()
-        """This worker's sessions, by backend. `active` has those of all workers."""
+        """This worker's number of sessions at each backend. `active` counts all workers."""
         self._others: dict[int, Counter[str]] = {}
         """Each other worker's sessions by backend, as of `_read_at`."""
         self._read_at = float("-inf")
@@ -236,7 +239,7 @@ class SharedRouter(Router):
         return super().choose(vhost, client, now)
 
     def count(self, now: float) -> None:
-        """Bring `active` up to date."""
+        """Update `active`, the number of sessions at each backend across all workers."""
         if now - self._read_at >= PROXY_SHARED_AGE:
             self._read_at = now
             before, self._others = self._others, {}
@@ -295,7 +298,8 @@ def _directory() -> Path:
     family = f"ciphermq-proxy-{os.geteuid()}-{Path('/proc/self/ns/pid').stat().st_ino}-"
     for other in _MEMORY.glob(f"{family}*"):
         pid, _, began = other.name.removeprefix(family).partition("-")
-        # Left behind by a proxy that was killed with all of its workers.
+        # If no process has that id and start time, the directory was left behind by a proxy that
+        # was killed with all its workers. So delete the directory.
         if began != _start_time(pid):
             shutil.rmtree(other, ignore_errors=True)
     parent = str(os.getppid())

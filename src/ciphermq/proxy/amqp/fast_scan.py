@@ -1,9 +1,9 @@
 """Fast paths that skip many frames at once, for `frames.Scanner`.
 
-Each finds the same frame boundaries as walking frame by frame, and makes the same checks: the type
-and size of every frame, its channel where that matters, and its end byte. Each stops at the first
-frame that it can't handle, and the scanner then walks that frame. None skips a method on channel 0,
-because the scanner must inspect those.
+Each fast path finds the same frame boundaries as walking frame by frame, and makes the same checks:
+the type and size of every frame, its channel where that matters, and its end byte. A fast path
+stops at the first frame that it can't handle, and the scanner then walks that frame. No fast path
+skips a method on channel 0, because the scanner must inspect those.
 
 ::
 
@@ -32,9 +32,9 @@ HEAD: Final = Struct(">BHI")
 Data = bytearray | bytes
 
 _LONGEST: Final = 8
-"""Maximum frames in a repeating pattern. A delivery and an acknowledgement are four."""
+"""The most frames in one repetition of a pattern. A delivery and its acknowledgement take four."""
 _REPEATS: Final = 8
-"""A pattern is used only if it can repeat this often. Shorter runs are checked frame by frame."""
+"""A pattern of frame sizes is used only if the data is long enough for this many repetitions."""
 _MOST_REPEATS: Final = 8192
 _FILL: Final = [bytes([value]) * _MOST_REPEATS for value in range(256)]
 _KNOWN_MOST: Final = 4096
@@ -42,8 +42,10 @@ _KNOWN_MOST: Final = 4096
 
 
 def heads(data: Data, at: int, size: int, limit: int, most: int) -> list[bytes]:
-    """Return the headers of up to `most` frames from `at`, stopping at one that can't be
-    skipped."""
+    """Return the 7-byte headers of up to `most` frames from offset `at`.
+
+    Stop at a frame that the fast paths may not skip: an invalid one, or a method on channel 0.
+    """
     found: list[bytes] = []
     while len(found) < most and size - at >= 8:
         kind, channel, length = HEAD.unpack_from(data, at)
@@ -55,8 +57,11 @@ def heads(data: Data, at: int, size: int, limit: int, most: int) -> list[bytes]:
 
 
 class FramePattern:
-    """A repeating sequence of frames with fixed sizes. Each byte that is constant in every period
-    is checked with one strided slice, which runs in C over thousands of periods."""
+    """A fast path for a stream that repeats one sequence of frames with fixed sizes.
+
+    The frames' headers and end bytes are then at the same offsets in every repetition (period).
+    Each such offset is checked with one strided slice, which runs in C over thousands of periods.
+    """
 
     __slots__ = ("_fixed", "_heads", "_period")
 
@@ -79,9 +84,11 @@ class FramePattern:
         return None
 
     def leap(self, data: Data, at: int, size: int) -> tuple[int, int]:
-        """Skip whole periods from `at`; return the new offset and the number of frames."""
+        """Skip whole repetitions from `at`. Return the new offset and the number of frames."""
         head = bytes(data[at : at + 7])
-        if head != self._heads[0]:  # a chunk can begin in the middle of a period
+        # The data can begin in the middle of the pattern. In that case, rotate the pattern to
+        # match.
+        if head != self._heads[0]:
             if head not in self._heads:
                 return at, 0
             first = self._heads.index(head)
@@ -97,11 +104,11 @@ class FramePattern:
 
 
 class FrameShape:
-    """Messages with fixed-size method and header frames, and bodies of any size.
+    """A fast path for messages with fixed-size method and header frames, and bodies of any size.
 
-    At first each message is checked as three integers, each made of an end byte and the frame
-    header that follows it. Once the body sizes have been learnt, a regular expression for those
-    sizes skips many messages at a time in C.
+    At first each message is checked as three 8-byte integers, one for each frame. Each integer
+    consists of the previous frame's end byte and this frame's header. Once the body sizes have been
+    learnt, a regular expression for those sizes skips many messages at a time in C.
     """
 
     __slots__ = (
@@ -118,7 +125,10 @@ class FrameShape:
         self._limit = limit
         self._heads = method, header
         self._sizes: set[int] = set()
-        """The body frames seen so far, each as the integer of an end byte and a frame header."""
+        """The headers of the body frames seen so far, which give their sizes.
+
+        Each is stored as an 8-byte integer: the previous frame's end byte, then the header.
+        """
         self._stepped = 0
         """Messages skipped one by one since the regular expression was last compiled."""
         self._pays = _PAYS
@@ -126,8 +136,10 @@ class FrameShape:
 
     @classmethod
     def learn(cls, found: list[bytes], limit: int) -> Self | None:
-        """Return the shape of the first message if the second has the same shape, otherwise
-        None."""
+        """Return a `FrameShape` for the frame headers in `found`, or None if they don't fit one.
+
+        They fit if they begin with two messages that differ only in their body frames.
+        """
         kinds = [head[0] for head in found[:6]]
         if kinds != [METHOD, HEADER, BODY] * 2 or found[:2] != found[3:5]:
             return None
@@ -148,7 +160,8 @@ class FrameShape:
         elif self._stepped > self._pays * len(self._sizes):
             self._many = _messages(*self._heads, frozenset(self._sizes))
             self._stepped = 0
-            # Wait longer before the next compilation, in case new sizes keep appearing.
+            # Double the number of messages before the next compilation, so that the regular
+            # expression isn't recompiled all the time if new body sizes keep appearing.
             self._pays *= 2
         return at, frames + 3 * messages
 
@@ -183,9 +196,11 @@ class FrameShape:
 _AT_ONCE: Final = 32
 """The number of messages that one match of the regular expression skips."""
 _MOST_SIZES: Final = 128
-"""Maximum body sizes in the regular expression. They are tried one after another, so more would be
-slower than `_step`. Compiling also takes up to 8 ms, during which all sessions of the worker
-wait."""
+"""The most different body sizes that one regular expression matches.
+
+The sizes are tried one after another, so with more of them the expression would be slower than
+`_step`. Compiling also takes up to 8 ms, during which all sessions of the worker wait.
+"""
 _PAYS: Final = 300
 """Compiling a regular expression pays off after this many messages per body size."""
 
@@ -214,14 +229,20 @@ def _payload(head: bytes) -> bytes:
 
 
 _BODIES: Final[dict[int, int]] = {}
-"""Frame lengths, by the integer of an end byte and the body frame header that follows it. All
+"""A cache of the lengths of body frames.
+
+The key is an 8-byte integer: the previous frame's end byte, then the body frame's header. All
 sessions share this cache and `_LENGTHS`, because they have the same size limit and sizes tend to
-repeat."""
+repeat.
+"""
 
 
 def _body(number: int, limit: int) -> int:
-    """Cache a body frame's length and return it; return 0 if `number` is no valid body frame
-    header."""
+    """Return the length of the body frame that `number` describes, and cache it.
+
+    `number` is eight bytes read as an integer: an end byte, then a frame header. Return 0 if that
+    is not the header of a valid body frame.
+    """
     size = number & 0xFFFF_FFFF
     if number >> 48 != END << 8 | BODY or size > limit:
         return 0
@@ -232,7 +253,7 @@ def _body(number: int, limit: int) -> int:
 
 
 _LENGTHS: Final[dict[bytes, int]] = {}
-"""Frame lengths, by an end byte and the frame header that follows it."""
+"""A cache of frame lengths. The key is the previous frame's end byte and the frame's header."""
 
 
 def skip(data: Data, at: int, size: int, limit: int) -> tuple[int, int]:

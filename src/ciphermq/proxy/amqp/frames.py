@@ -3,7 +3,8 @@ smaller frame-max (`Fragmenter`).
 
 The scanner handles millions of tiny frames a second by skipping them in C (`_frames.c`). If that is
 not compiled, `fast_scan` exploits the patterns in message streams to check many frames at once.
-Both accept exactly what a frame-by-frame walk would accept, and the scanner walks the rest.
+Both accept exactly what a frame-by-frame walk would accept. The scanner walks the frames that they
+don't skip.
 """
 
 from __future__ import annotations
@@ -42,9 +43,15 @@ _CLOSING: Final = {
 _MIN_FAST_CHUNK: Final = 1024
 """Chunks up to this size are checked frame by frame, without the fast paths."""
 _MIN_SKIPPED: Final = 24
-"""A fast path that skips fewer frames than this isn't worth trying on the next chunk."""
+"""If the fast paths skip fewer frames than this in a chunk of data, they aren't paying off.
+
+The scanner then checks the next chunks frame by frame, before it tries the fast paths again.
+"""
 _MAX_BACKOFF: Final = 64
-"""Maximum backoff of the fast paths, in chunks. The backoff doubles from 1."""
+"""The most chunks of data for which the scanner suspends fast paths that aren't paying off.
+
+The pause begins at one chunk, and doubles after each poor result.
+"""
 
 
 _FRAME_OVERHEAD: Final = 8
@@ -75,7 +82,7 @@ class FrameReader:
     """Collects received bytes, and splits them into whole frames."""
 
     def __init__(self, limit: int = limits.AMQP_FRAME) -> None:
-        """`limit` is the maximum payload of a frame."""
+        """Start with an empty buffer. `limit` is the maximum payload of a frame, in bytes."""
         self.held = bytearray()
         """Buffered bytes that `next` has not returned yet."""
         self._limit = limit
@@ -127,7 +134,7 @@ class Fragmenter:
         self._most = frame_max - _FRAME_OVERHEAD
         self._head = b""  # an incomplete frame header
         self._plain = 0  # bytes still to copy unchanged, including an end byte
-        self._fragment = 0  # bytes still to copy of a fragment whose end byte we write
+        self._fragment = 0  # bytes left in the current fragment, before we add an end byte
         self._cut: tuple[int, int] = 0, 0  # channel and remaining size of the split body
 
     def feed(self, data: bytes | bytearray | memoryview) -> bytearray:
@@ -198,8 +205,11 @@ class Scanner:
     )  # fmt: skip
 
     def __init__(self, limit: int = limits.AMQP_FRAME, header_limit: int = 0) -> None:
-        """`limit` is the maximum payload of a frame. `header_limit`, if greater, applies to content
-        headers."""
+        """Start at a frame boundary.
+
+        `limit` is the maximum payload of a frame. If `header_limit` is greater, content header
+        frames may have that size instead.
+        """
         self.frames = 0
         self.closing = 0
         self.good = 0
@@ -229,8 +239,9 @@ class Scanner:
 
     @property
     def begun(self) -> bytes:
-        """The bytes of an incomplete frame that are too few to identify it. There are ten at
-        most.
+        """The first bytes of an incomplete frame, while they are too few to identify the frame.
+
+        There are ten at most.
         """
         return self._head
 
@@ -297,10 +308,10 @@ class Scanner:
             self._head = bytes(data[at:size])
 
     def _join(self, data: bytearray | bytes, size: int) -> int:
-        """Continue a frame whose start was too short to identify, and return its end offset in
-        `data`.
+        """Continue a frame of which the previous chunk held only the first few bytes.
 
-        The offset exceeds `size` if the frame doesn't end in this chunk.
+        Return the offset in `data` at which the frame ends. The offset exceeds `size` if the frame
+        doesn't end in this chunk.
         """
         had = len(self._head)
         head = self._head + bytes(data[: min(11 - had, size)])
@@ -351,7 +362,7 @@ class Scanner:
         return at
 
     def _skip_with_pattern(self, data: bytearray | bytes, at: int, size: int) -> int:
-        """Skip with the current pattern, and drop the pattern if it makes no progress."""
+        """Skip frames that match the learnt pattern of sizes. Drop the pattern if none match."""
         if self._pattern is not None:
             start = at
             at, frames = self._pattern.leap(data, at, size)
@@ -361,7 +372,7 @@ class Scanner:
         return at
 
     def _skip_without_pattern(self, data: bytearray | bytes, at: int, size: int) -> int:
-        """Occasionally search for a pattern; otherwise skip frames by their lengths."""
+        """Skip frames by their lengths, and now and then try to learn a pattern of frame sizes."""
         if self._search_delay:
             self._search_delay -= 1
         else:
@@ -377,8 +388,11 @@ class Scanner:
         return at
 
     def _to_method(self, data: bytearray | bytes, at: int, size: int) -> int:
-        """Walk to the next method frame. At the very start of a chunk, walk a whole message,
-        because `FrameShape` needs the preceding end byte."""
+        """Check frames one by one up to the next method frame, and return its offset.
+
+        At offset 0, go on to the following method frame. `FrameShape` needs the previous frame's
+        end byte, which is not in this chunk.
+        """
         for _ in range(4):
             if size - at < 8 or (at and data[at] == METHOD):
                 break

@@ -36,7 +36,7 @@ class HandshakeState(StrEnum):
     TUNE_OK = "TuneOk"
     OPEN = "Open"
     HELD = "the broker"
-    """The client waits for OpenOk, and may send nothing but heartbeats and Close."""
+    """The client has sent Open, and waits for OpenOk while the proxy connects to a broker."""
     START = "Start"
     TUNE = "Tune"
     OPEN_OK = "OpenOk"
@@ -74,7 +74,11 @@ class ConnectionMethod(Enum):
 
 
 class HandshakeRule(NamedTuple):
-    """A transition: the next state, the proxy's immediate answer, and its other effects."""
+    """A transition of the handshake's state machine.
+
+    `next` is the new state. `answer` names the methods that the proxy sends at once, and `does`
+    describes what else it does.
+    """
 
     next: HandshakeState
     answer: str
@@ -182,11 +186,11 @@ AMQP_HANDSHAKE_FRAME: Final = limits.AMQP_FRAME
 
 
 class Handshake(FrameReader):
-    """One side of a connection until it is open: bytes in, allowed methods out.
+    """Parses one peer's handshake bytes, and returns the methods that are allowed in each state.
 
-    `feed` it received bytes, then call `next_step` until it returns None. Heartbeats are dropped.
-    The steps don't depend on how the stream is split into reads. `rest` returns the bytes after the
-    last step.
+    Pass received bytes to `feed`, then call `next_step` until it returns None. Heartbeats are
+    dropped. The steps don't depend on how the stream is split into reads. `rest` returns the bytes
+    after the last step.
     """
 
     def __init__(self, role: AmqpRole) -> None:
@@ -194,7 +198,7 @@ class Handshake(FrameReader):
         self.state = FIRST[role]
 
     def close(self) -> None:
-        """Note that the proxy has sent Close. Everything but the answer is ignored from now on."""
+        """Record that the proxy has sent Close. From now on only Close and CloseOk are handled."""
         self.state = HandshakeState.CLOSING
 
     def next_step(self) -> Step | None:
@@ -255,8 +259,10 @@ class Handshake(FrameReader):
 
 
 def _is_for_broker(held: bytearray) -> bool:
-    """Whether the next frame belongs to a channel. Clients may pipeline such frames before
-    OpenOk."""
+    """Return whether the next frame is for a channel other than 0, and so for the broker.
+
+    Clients may send such frames before they have received OpenOk.
+    """
     return len(held) > 2 and held[0] in (METHOD, HEADER, BODY) and held[1:3] != b"\0\0"
 
 

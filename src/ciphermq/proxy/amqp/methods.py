@@ -57,8 +57,10 @@ def _frame(method: Method) -> bytes:
 
 PRODUCT: Final = "RabbitMQ"
 VERSION: Final = "3.8.0"
-"""The broker version that the proxy announces until it knows a real one. This version has all of
-`CAPABILITIES`. It also has per-consumer prefetch, which Celery infers from the version.
+"""The broker version that the proxy announces until it has learnt a real broker's version.
+
+RabbitMQ 3.8.0 has all of `CAPABILITIES`. It also has per-consumer prefetch, which Celery infers
+from the version.
 """
 
 

@@ -38,8 +38,11 @@ class StartOk(NamedTuple):
 
 
 AMQP_FIELDS: Final = 1024
-"""Maximum client properties in a StartOk. Each takes far more memory than wire bytes, and the
-client is still unauthenticated. Real clients send about ten."""
+"""The most client properties that a StartOk may have.
+
+A parsed property takes far more memory than its bytes on the wire, and the client is still
+unauthenticated. Real clients send about ten.
+"""
 
 
 def read_start_ok(payload: bytes) -> StartOk:

@@ -143,9 +143,10 @@ async def set_tls_file(proxy: ControlledProxy, call: ParsedCommand) -> None:
     if member in ("key_file", "chain_file"):
         before: TlsSettings = getattr(proxy.configuration, side)
         after = replace(before, **{member: path})
-        # Operators renew a working pair one file at a time, so the files briefly don't match. They
-        # also repeat the command to reload a file. So check the new pair only if it differs from
-        # the old pair, and the old pair was incomplete or mismatched.
+        # Operators renew a working key and certificate one file at a time, so the files briefly
+        # don't match. They also repeat the command to reload a file. So check that the new files
+        # match only if a path has changed, and the old files were incomplete or didn't match
+        # either.
         matters = bool(after.key_file and after.chain_file) and after != before
         if matters and await asyncio.to_thread(_is_mismatched, before):
             await asyncio.to_thread(tls.check_pair, after.chain_file, after.key_file)
@@ -231,13 +232,13 @@ async def delete_certificate(proxy: ControlledProxy, call: ParsedCommand) -> Non
 
 @rule("TLS INGRESS|EGRESS RESET")
 async def reset_tls(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Reset all of one side's files, server names, ciphers and modes."""
+    """Reset all TLS settings for clients (INGRESS) or brokers (EGRESS)."""
     await proxy.change(changes.ResetTls(_side(call)))
 
 
 @rule("TLS INGRESS|EGRESS PRINT")
 async def print_tls(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
-    """Show one side's TLS settings."""
+    """Show the TLS settings for clients (INGRESS) or brokers (EGRESS)."""
     settings: TlsSettings = getattr(proxy.configuration, _side(call))
     members = {
         "KEY_FILE": settings.key_file,
@@ -295,10 +296,9 @@ _UNITS: Final[dict[LimitKind, str]] = {
     "Limit every vhost's connections, a second or at a time; alarms only log",
 )
 async def set_limit(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """The proxy closes clients above a connection limit with 506, and slows down those above a data
-    rate.
+    """Clients above a connection limit get Close 506. Clients above a data rate are slowed down.
 
-    Connection limits apply to the whole proxy, data rates to each connection. A limit of 0
+    Connection limits apply to the whole proxy, and data rates to each connection. A limit of 0
     connections lets nobody in. TOTAL_CONN is another word for CONNECTIONS.
     """
     value = call.get("bytes")
@@ -310,7 +310,7 @@ async def set_limit(proxy: ControlledProxy, call: ParsedCommand) -> None:
 @rule(f"LIMIT DISABLE {'|'.join(_KINDS)} VHOST vhost", "Remove a vhost's own limit")
 @rule(f"LIMIT DISABLE {'|'.join(_KINDS)} DEFAULT", "Remove a limit of every vhost")
 async def disable_limit(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """A vhost without its own limit has the default one."""
+    """After its own limit is removed, a vhost has the default limit, if one is set."""
     await proxy.change(changes.SetLimit(_KINDS[call.keywords[2]], call.get("vhost"), None))
 
 
@@ -361,8 +361,9 @@ async def always_allow(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def add_external(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Map a certificate's name to a broker user, for clients that log in with EXTERNAL.
 
-    The client proves the certificate's common name by TLS; the proxy logs in at the broker with
-    PLAIN. The proxy reads the password's file for each login, and never shows it.
+    The client presents its certificate in the TLS handshake, and `certificate` is its common name.
+    The proxy then logs in at the broker with PLAIN, as `user`. It reads the password file for each
+    login, and never shows the password.
     """
     path, _ = await asyncio.to_thread(_read, call["password_file"])
     await proxy.change(

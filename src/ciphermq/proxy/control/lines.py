@@ -6,11 +6,11 @@ r"""Splits a line from the control socket into flags and words.
     flag   ::= "--json" | "--status"
     word   ::= any bytes but white space | DQUOTE *(any but DQUOTE and "\" | "\" any) DQUOTE
 
-Words are UTF-8, separated by white space. Quotes are for names with white space, which amqpprox
-can't express. An unterminated quote is an ordinary character. With
-``--json`` the answer is JSON. With ``--status`` a NUL and a digit follow the answer, 0 for success
-and 3 for failure. `ctl` relies on that. Without the flag only the answer is sent, as other clients
-of the socket expect.
+Words are UTF-8, separated by white space. Quotes allow names with white space, which amqpprox's own
+commands can't express. An unterminated quote is an ordinary character. With ``--json`` the answer
+is JSON. With ``--status`` a NUL and a digit follow the answer, 0 for success and 3 for failure.
+``ciphermq-proxy-ctl`` gets its exit status that way. Without ``--status`` only the answer is sent,
+which is what other clients of the socket expect.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""The control language's grammar: each command is parsed by its own usage line, so HELP, the
-reference pages and the parser can't differ.
+"""Parses each control command by its usage line, so that the parser always agrees with HELP.
 
 ::
 
@@ -134,8 +133,9 @@ KINDS: Final[Mapping[str, tuple[Callable[[str, str], Any], str]]] = {
     "keys": (_word, "a folder, a web address, or a broker's URL"),
     "ciphers": (_word, "OpenSSL's names, joined by colons"),
 }
-"""For each argument name, its converter and its description in the reference. An argument that is
-not listed here is treated as a name.
+"""For each argument name in a usage line, its converter and its text in the reference page.
+
+An argument that is not listed here is checked as a name, such as a backend's.
 """
 
 

@@ -16,8 +16,10 @@ from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 from ciphermq.proxy.selectors import PARTITIONS, SELECTORS
 
 PROXY_COMMANDS_APART: Final = 1.0
-"""How long a command waits for another command to create what it refers to. Commands that a script
-starts together can arrive in any order."""
+"""How long a command waits for a backend or farm that it names and that doesn't exist yet.
+
+A script may start its commands together, so they can arrive in any order.
+"""
 
 
 async def _wait_until(proxy: ControlledProxy, ready: Callable[[Configuration], bool]) -> None:
@@ -64,9 +66,10 @@ async def _backend(call: ParsedCommand) -> Backend:
     "Add a broker; its name is looked up now",
 )
 async def add_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Repeating the command is no error; adding a different broker under the same name is.
+    """Adding the same broker again is no error, but adding a different one under that name is.
 
-    SEND-PROXY sends a PROXY header of version 1 first, SEND-PROXY-V2 one of version 2.
+    With SEND-PROXY, each connection to the broker begins with a PROXY header of version 1, and with
+    SEND-PROXY-V2 with one of version 2.
     """
     await proxy.change(changes.AddBackend(await _backend(call)))
 
@@ -84,7 +87,7 @@ async def replace_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def delete_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Delete a broker that no farm has; its sessions continue.
 
-    The command fails while a farm has the broker, since the farm might lose its last one.
+    The command fails while the broker is in a farm, because the farm might be left empty.
     """
     await proxy.change(changes.DeleteBackend(call["name"]))
 
@@ -121,8 +124,8 @@ def _backend_line(backend: Backend) -> str:
 async def print_health(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
     """Show which brokers answered when they were last tried.
 
-    A broker that fails is tried last for 1 s, and twice as long after each further failure, up to a
-    minute. Then one session tries it again.
+    After a broker has failed, sessions try it only as a last resort for 1 s. That time doubles with
+    each further failure, up to a minute. When the time is over, one session tries the broker again.
     """
     known = await proxy.health()
     value = {
@@ -142,10 +145,10 @@ def _health_line(name: str, health: Mapping[str, Any]) -> str:
 async def add_farm(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Add or replace a farm, with its selector and its brokers.
 
-    The selector orders the brokers for each session: `round-robin` gives each the same share,
-    `least-connections` prefers the broker with the fewest, `client-hash` keeps each client at one
-    broker. If a broker fails, the next one is tried, whatever the selector. A farm of that name is
-    replaced.
+    The selector orders the brokers for each session: `round-robin` gives each broker the same
+    share, `least-connections` prefers the broker with the fewest sessions, `client-hash` keeps each
+    client at one broker. If a broker fails, the next one is tried, whatever the selector. A farm of
+    that name is replaced.
     """
     SELECTORS.find(call["selector"])
     farm = Farm(
@@ -159,8 +162,8 @@ async def add_farm(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def partition_farm(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Prefer some of a farm's brokers, as in datacenter-affinity.
 
-    `datacenter-affinity` puts brokers in the proxy's own data centre before all others. Each
-    further policy divides the tiers of those before it.
+    `datacenter-affinity` puts brokers in the proxy's own data centre before all others. A further
+    policy decides only between brokers that the earlier policies rank equally.
     """
     PARTITIONS.find(call["policy"])
     await _wait_until(proxy, lambda now: call["name"] in now.farms)
@@ -188,8 +191,9 @@ async def print_farms(proxy: ControlledProxy, call: ParsedCommand) -> CommandRep
 @rule("MAP FARM vhost farm", "Send a vhost's new sessions to a farm")
 @rule("MAP BACKEND vhost backend", "Send a vhost's new sessions to a broker")
 async def map_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """The farm or broker need not exist yet; sessions are refused (320) until it does."""
-    # Set-up scripts run in any order, so the target may not exist yet.
+    """The farm or broker need not exist yet. Until it does, sessions get reply code 320."""
+    # The commands of a set-up script can arrive in any order, so don't check that the farm or
+    # backend exists.
     farm = call.get("farm")
     target = Target("backend", call["backend"]) if farm is None else Target("farm", farm)
     await proxy.change(changes.Map(call["vhost"], target))
@@ -220,7 +224,8 @@ async def remove_default(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def print_maps(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
     """Show where vhosts go.
 
-    `"VHOST" => Farm:NAME` or `"VHOST" => Backend:NAME`; `--json` has the default too.
+    Each line is `"VHOST" => Farm:NAME` or `"VHOST" => Backend:NAME`. With `--json`, the default
+    farm is shown too.
     """
     now = proxy.configuration
     maps = sorted(now.maps.items())

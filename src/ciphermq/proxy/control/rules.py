@@ -30,8 +30,9 @@ if TYPE_CHECKING:
 class ControlledProxy(Protocol):
     """The running proxy, as commands use it.
 
-    Methods that ask workers wait for all of them, so a command has taken effect everywhere when it
-    answers. A worker that dies meanwhile is restarted with the current configuration.
+    Methods that involve the worker processes wait for all of them, so a command has taken effect
+    everywhere when it answers. A worker that dies meanwhile is restarted with the current
+    configuration.
     """
 
     configuration: Configuration
@@ -39,20 +40,22 @@ class ControlledProxy(Protocol):
     audit: AuditTrail
     """The audit trail, which records every command."""
     moves: MoveReports
-    """The progress that moves of virtual hosts report."""
+    """The latest progress reports from `vhost move` commands, for the proxy's web page."""
     config_file: Path | None
     """The file that the proxy was started with. CONFIG SAVE writes it."""
 
     async def change(self, change: Change) -> None:
-        """Make one change, here and in every worker.
+        """Apply one change to the configuration, in the supervisor and in every worker.
 
-        Listening sockets are opened before anything else changes. Raises `ProxyError` when the
-        change can't be made; then nothing has changed.
+        Listening sockets are opened before anything else changes. If the change can't be made, this
+        raises `ProxyError` and nothing has changed.
         """
 
     async def sessions(self, part: str = "", most: int | None = None) -> list[Mapping[str, object]]:
-        """Return the ``CONN`` fields of the sessions that have a name containing `part`, ordered by
-        id. Each worker reports no more than `most` sessions.
+        """Return the sessions as the ``CONN`` command shows them, ordered by id.
+
+        Only sessions that have a name containing `part` are included. Each worker reports no more
+        than `most` sessions.
         """
 
     async def session(self, number: int, act: SessionAct, reply: int | None = None) -> bool:
@@ -64,7 +67,7 @@ class ControlledProxy(Protocol):
         """Apply `act` to every session of a virtual host; return how many there were."""
 
     def statistics(self) -> AsyncGenerator[Snapshot, None]:
-        """Yield a snapshot of the last second, once a second, until the iterator is closed."""
+        """Yield the last second's statistics, once a second, until the iterator is closed."""
 
     async def health(self) -> Mapping[str, Mapping[str, object]]:
         """Return each backend's health by name. If the workers disagree, the worst report
@@ -77,7 +80,7 @@ class ControlledProxy(Protocol):
     async def restart(self) -> None:
         """Start a new process with the same command line; return when it has replaced this one.
 
-        Raises `ProxyError` when it doesn't; then this process continues.
+        Raises `ProxyError` if the new process doesn't take over. This process then keeps serving.
         """
 
     def exit(self) -> None:
@@ -103,13 +106,13 @@ Stream = Callable[[ControlledProxy, ParsedCommand, bool], AsyncGenerator[str, No
 
 
 class ControlCommand(NamedTuple):
-    """One command."""
+    """A control command: its syntax, its help texts, and the function that runs it."""
 
     usage: CommandSyntax
     help: str
-    """The line of help."""
+    """The one-line description that HELP shows."""
     about: str
-    """More text for the reference page."""
+    """The longer description, for the reference page."""
     do: Do | None
     stream: Stream | None = None
 
@@ -129,11 +132,14 @@ def _texts(function: object, said: str | None) -> tuple[str, str]:
 
 
 def rule(usage: str, said: str | None = None) -> Callable[[_Do], _Do]:
-    """Return a decorator that registers an async function of (proxy, call) as a command. The
-    function returns an answer or None, and raises `ProxyError` if the command fails.
+    """Return a decorator that registers an async function as the control command `usage`.
 
-    The line of help is the first line of the function's docstring, or `said` for a function with
-    several commands. With stacked decorators, the lowest adds its command first.
+    The function takes the proxy and the parsed command. It returns an answer or None, and raises
+    `ProxyError` if the command fails.
+
+    The command's line of help is the first line of the function's docstring. A function that serves
+    several commands has one decorator for each, and each passes its own line of help as `said`. The
+    lowest decorator adds its command first.
     """
 
     def add(do: _Do) -> _Do:

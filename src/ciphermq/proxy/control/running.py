@@ -38,7 +38,7 @@ from ciphermq.proxy.stats.formats import show
 async def pause_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Pause a vhost: hold new clients in their handshake, and stop reading from connected ones.
 
-    What connected clients send isn't forwarded any more; what brokers send still is, and heartbeats
+    Data from connected clients is no longer forwarded. Data from brokers still is, and heartbeats
     continue. New clients are refused (320) after `paused_hold` seconds (TIMEOUT PRINT).
     """
     await proxy.change(changes.SetPaused(call["vhost"], True))
@@ -46,11 +46,11 @@ async def pause_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("VHOST UNPAUSE vhost")
 async def unpause_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Connect the held sessions, and end the vhost's others.
+    """Resume a vhost: connect its waiting clients, and close its older sessions.
 
-    The others are closed (320), so that the clients reconnect to the vhost's current target. What
-    they sent while the vhost was paused goes to their broker if the vhost is still mapped to it;
-    otherwise it is dropped.
+    Sessions from before the pause are closed (320), so that their clients reconnect to the vhost's
+    current target. Data that they sent during the pause goes to their broker if the vhost is still
+    mapped to that broker, and is dropped otherwise.
     """
     await proxy.change(changes.SetPaused(call["vhost"], False))
 
@@ -99,9 +99,12 @@ _SESSION_ACTS: Final[dict[str, SessionAct]] = {
 )
 @rule("SESSION id PAUSE|UNPAUSE", "Pause a session's traffic, or resume it")
 async def act_on_session(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """CONN shows the session's id. A graceful disconnect sends Close 320, after which clients
-    connect again. A proxy that was started as `amqpprox` sends 200, as amqpprox does; Celery
-    doesn't connect again after that. CODE chooses either."""
+    """CONN shows the session's id.
+
+    A graceful disconnect sends Close with code 320, after which clients reconnect. A proxy that was
+    started as `amqpprox` sends code 200, as amqpprox does, but Celery doesn't reconnect after that
+    code. CODE chooses 200 or 320 explicitly.
+    """
     if not await proxy.session(call["id"], _SESSION_ACTS[call.keywords[1]], call.get("reply")):
         raise ProxyError(f"Session {call['id']} not found")
 
@@ -141,8 +144,8 @@ async def listen(
 ) -> AsyncGenerator[str, None]:
     """Show statistics once a second until the client disconnects, optionally filtered.
 
-    JSON has one object a line. An unknown vhost, backend or source has only zeros. A backend is
-    named as in BACKEND ADD, or ADDRESS_PORT.
+    JSON prints one object on each line. A filter that names an unknown vhost, backend or source
+    shows only zeros. Name a backend as in BACKEND ADD, or as ADDRESS_PORT.
     """
     shown = show("json" if as_json else call.keywords[2], call.get("filter") or "all")
     if shown is None:
@@ -278,7 +281,7 @@ def _differences(proxy: ControlledProxy) -> list[config.SettingDifference]:
 async def diff_config(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
     """Show what CONFIG SAVE would change in the file.
 
-    Lines of the file begin with `-`, those of the running proxy with `+`.
+    The file's values are marked with `-`, and the running proxy's values with `+`.
     """
     differences = await asyncio.to_thread(_differences, proxy)
     return CommandReply(
@@ -302,8 +305,8 @@ async def reload_config(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def show_audit_head(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
     """Show the newest entry of the audit trail that is on the disk.
 
-    Keep the answer on another machine: `ciphermq audit verify --heads FILE` compares the trail with
-    it.
+    Save the answer in a file on another machine. `ciphermq audit verify --heads FILE` can then
+    check that the trail still has that entry.
     """
     if isinstance(proxy.audit, NoTrail):
         raise ProxyError("There is no audit trail: start the proxy with --audit-directory.")
@@ -330,7 +333,8 @@ async def restart(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def leave(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Stop: accept no more clients, send each a Close, and wait up to the drain time for them.
 
-    The drain time is that of TIMEOUT SET drain, unless it is given here. SIGTERM does the same.
+    The drain time is the WITHIN value, or else the value of TIMEOUT SET drain. SIGTERM stops the
+    proxy in the same way.
     """
     if call.get("seconds") is not None:
         await proxy.change(changes.SetTimeout("drain", call["seconds"]))

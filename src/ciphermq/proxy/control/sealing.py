@@ -1,4 +1,4 @@
-"""The SEAL commands: who can open what clients publish, and what consumers accept."""
+"""The SEAL commands, which configure the proxy's end-to-end encryption of messages."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ _log = get_logger("proxy.sealing")
 async def set_identity(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Seal and open as this identity, with key records from a folder, a web address or a broker.
 
-    `ciphermq-proxy-ctl` looks for relative paths where it runs. If they are not there, they are
-    relative to where the proxy was started."""
+    `ciphermq-proxy-ctl` first looks for relative paths in its own working directory. If they don't
+    exist there, they are relative to the directory in which the proxy was started.
+    """
     directory, keys = (_absolute(call[name]) for name in ("directory", "keys"))
     try:
         await asyncio.to_thread(_check, directory, keys)
@@ -38,7 +39,7 @@ async def set_identity(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 
 def _check(directory: str, keys: str) -> None:
-    # Imported here, because a proxy without rules doesn't need the sealing code.
+    # Import here, so that a proxy that encrypts nothing doesn't load the encryption code.
     from ciphermq.proxy.sealing.service import check_identity
 
     check_identity(directory, keys)
@@ -52,8 +53,10 @@ def _absolute(place: str) -> str:
 async def set_strict(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Refuse sessions in virtual hosts without rules, and consumers of queues without one.
 
-    A mistyped name or a failed command then leaks nothing. SIGNED also means REQUIRED. Without
-    STRICT, a proxy that has an identity passes such sessions and messages on, and warns."""
+    A mistyped name or a failed command then can't let messages through unencrypted. With STRICT,
+    SIGNED in a consume rule also implies REQUIRED. Without STRICT, a proxy that has an identity
+    forwards such sessions and messages, and logs a warning.
+    """
     await proxy.change(changes.SetSealingStrict("ON" in call.keywords))
 
 
@@ -82,12 +85,14 @@ def _settings(proxy: ControlledProxy) -> SealingSettings:
 
 @rule("SEAL PUBLISH rule vhost exchange routing_key [TO receivers] [SIGNED] [PLAIN] [BEFORE other]")
 async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Seal what is published there for these clients and groups, joined by commas.
+    """Seal the matching messages for these receivers: clients and groups, joined by commas.
 
-    In `exchange`, `*` is any characters; the default exchange is `""`. In `routing_key`, `*` is one
-    word and `#` any number. The first rule that matches counts; BEFORE puts this one in front of
-    another. Without TO, messages are sent as they are; with STRICT, only if the rule says PLAIN.
-    Messages that match no rule are refused in a virtual host that has any."""
+    In `exchange`, `*` matches any characters, and `""` is the default exchange. In `routing_key`,
+    `*` matches one word and `#` any number of words. The first rule that matches counts, and BEFORE
+    puts this rule in front of another. Without TO, messages are sent unencrypted; with STRICT, the
+    rule must then say PLAIN. In a virtual host that has rules, a message that matches none is
+    refused.
+    """
     new = PublishRule(
         name=call["rule"],
         vhost=call["vhost"],
@@ -127,12 +132,14 @@ def _check_receivers(receivers: tuple[str, ...]) -> None:
 async def set_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Open messages of these publish rules from these clients and groups, both joined by commas.
 
-    In `queue`, `*` is any characters. The first rule that matches counts; a new one goes in front
-    of one that matches all of its queues. REQUIRED refuses messages that are not sealed, SIGNED
-    sealed ones without a signature of their own, UNCHANGED those that come by another exchange or
-    routing key or were sent directly to another queue, AGE those that are older; 0 is any age.
-    Refused messages go to `refused_queue`, or to the queue's name with `.refused`. FROM also takes
-    messages that a shovel or federation brings from these virtual hosts."""
+    In `queue`, `*` matches any characters. The first rule that matches counts, so a new rule is put
+    in front of any rule that matches all of its queues. REQUIRED refuses messages that are not
+    sealed. SIGNED refuses sealed messages without a signature of their own. UNCHANGED refuses
+    messages that arrive by another exchange or routing key, or were sent directly to another queue.
+    AGE refuses older messages, and 0 allows any age. Refused messages go to `refused_queue`, which
+    by default is the queue's name followed by `.refused`. FROM also accepts messages that a shovel
+    or federation brings from these virtual hosts.
+    """
     age = call.get("age")
     new = ConsumeRule(
         vhost=call["vhost"],
@@ -167,7 +174,7 @@ async def delete_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> No
 async def stop_sealing(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Delete a virtual host's rules, and send its messages as they are from now on.
 
-    Without this command, nothing is sent in a virtual host whose rules were deleted.
+    If you only delete the rules one by one, the proxy refuses all publishes in that virtual host.
     """
     await proxy.change(changes.StopSealing(call["vhost"]))
 
@@ -176,7 +183,7 @@ async def stop_sealing(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def set_client(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Let clients with this certificate's name use a virtual host with rules from other machines.
 
-    All others can connect from the proxy's own machine only.
+    Clients without such a certificate can use that virtual host only from the proxy's own machine.
     """
     allowed = "ADD" in call.keywords
     if not allowed:
@@ -186,15 +193,17 @@ async def set_client(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @rule("SEAL HEADER ADD|DELETE header")
 async def set_header(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Leave a header readable for RabbitMQ, which a headers exchange routes by."""
+    """Also send a header unencrypted, so that a headers exchange can route by it."""
     if "DELETE" in call.keywords:
         _check_listed(proxy, call["header"], _settings(proxy).open_headers)
     await proxy.change(changes.SetOpenHeader(call["header"], "ADD" in call.keywords))
 
 
 def _check_listed(proxy: ControlledProxy, name: str, listed: tuple[str, ...]) -> None:
-    """Report an attempt to delete a name that is not in `listed`: an error in strict mode,
-    otherwise a warning. After a typo, the permission that should have gone would still be in force.
+    """Report an attempt to delete a `name` that is not in `listed`.
+
+    That is an error in strict mode, and otherwise a warning. The name is probably mistyped, so the
+    permission that the operator meant to remove is still in force.
     """
     if name in listed:
         return

@@ -55,8 +55,10 @@ def _user(writer: asyncio.StreamWriter) -> str:
 
 
 PROXY_CONTROL_SCRIPT: Final = 0.25
-"""Timeout for each line of a script on the control socket, from the third line on. It is short
-because a client that sends one command waits for the connection to close."""
+"""How long the control socket waits for a further line, once a client has sent two or more.
+
+The time is short, because the client waits for the connection to close after its last command.
+"""
 
 
 class ControlConnection:
@@ -73,7 +75,7 @@ class ControlConnection:
         self._slots = asyncio.Semaphore(limits.PROXY_CONTROL_CLIENTS)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Run the first command and those that follow it at once, then close the connection."""
+        """Run a client's first command and any that follow it directly, then disconnect."""
         with contextlib.suppress(_Disconnected):
             async with self._slots:
                 line = await self._line(reader, writer)
@@ -164,8 +166,9 @@ class ControlConnection:
     ) -> None:
         """Add the command to the audit trail.
 
-        Programs repeat the commands that only show something or report a move's progress. So those
-        are counted for each client, instead of getting an entry each.
+        Programs often repeat commands that only show something, or that report the progress of a
+        vhost's move. So such commands are counted for each client, instead of getting an entry
+        each.
         """
         audit, by = self._proxy.audit, _user(writer)
         command = " ".join(map(quote, words))

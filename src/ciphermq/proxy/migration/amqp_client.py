@@ -60,8 +60,10 @@ class AmqpAddress(NamedTuple):
 
 
 MOVE_FRAME_MAX: Final = 128 * KIB
-"""The frame-max of the move's connections, which is RabbitMQ's default. The move forwards frames
-unchanged."""
+"""The frame-max of the connections that move messages between brokers.
+
+It is RabbitMQ's default, because frames are forwarded unchanged and must fit.
+"""
 
 MOVE_HEARTBEAT: Final = 30
 """Heartbeat interval. A broker that is silent for twice as long counts as lost."""
@@ -75,7 +77,10 @@ class AmqpClient(asyncio.Protocol):
         self.frame_max = MOVE_FRAME_MAX
         self.on_message: Callable[[MovedMessage], None] = _unexpected
         self.on_confirm: Callable[[int, bool, bool], None] = _unexpected
-        """Called with the tag, `multiple`, and whether the broker accepted the message."""
+        """A callback for publisher confirms.
+
+        It gets the delivery tag, the `multiple` flag, and whether the broker accepted the message.
+        """
         self.on_return: Callable[[str], None] = _unexpected
         self.on_read: Callable[[], None] = nothing
         """Called when all received data has been handled."""
@@ -101,7 +106,7 @@ class AmqpClient(asyncio.Protocol):
 
     @property
     def name(self) -> str:
-        """The connection's name in RabbitMQ, provided that no NAT lies in between."""
+        """The name by which RabbitMQ lists this connection, unless NAT changes the addresses."""
         if self._transport is None:
             return ""
         ours, theirs = (self._transport.get_extra_info(f"{each}name") for each in ("sock", "peer"))
@@ -278,8 +283,10 @@ class AmqpClient(asyncio.Protocol):
             self._transport.pause_reading()
 
     def ignore(self) -> None:
-        """Ignore deliveries from now on: they are not acknowledged, so the broker requeues them.
-        Also ignore answers that nothing waits for."""
+        """Ignore deliveries from now on, and also answers that no call is waiting for.
+
+        The ignored deliveries are not acknowledged, so the broker requeues them.
+        """
         self._ignoring = True
         self.on_message = nothing
         self.resume()
@@ -335,7 +342,8 @@ class AmqpClient(asyncio.Protocol):
                 stop = start + FRAME_OVERHEAD + size
                 if kind not in _KINDS:
                     raise AmqpFault(501, f"{self.address!r} does not speak AMQP 0.9.1")
-                # Methods before Tune may be longer than the frame size that is agreed later.
+                # Check methods against the maximum, not against the agreed frame size, because the
+                # methods before Tune may be longer than the size that is agreed later.
                 most = MOVE_FRAME_MAX if kind == _METHOD_FRAME else self.frame_max
                 if size + FRAME_OVERHEAD > most:
                     raise AmqpFault(501, f"{self.address!r} sent a frame of {size:,} bytes")

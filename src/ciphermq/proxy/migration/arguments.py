@@ -1,4 +1,7 @@
-"""The command line of a move, and its logins. Passwords are never passed as arguments."""
+"""Parses the arguments of `vhost move`, and reads the passwords for the two brokers.
+
+Passwords come from files or the environment, never from arguments.
+"""
 
 from __future__ import annotations
 

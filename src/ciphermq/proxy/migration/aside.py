@@ -1,17 +1,17 @@
-"""Temporary virtual hosts that hold messages during a move.
+"""Temporary virtual hosts that hold messages while a vhost moves to another broker.
 
-Messages are set aside in a virtual host of the move's own (`ASIDE`), with a queue for each queue
-that needs one. No client has access to it, and the moved vhost's policies and limits don't apply.
-When a move is continued, the set-aside messages are moved before those still in their queue. When a
-move is undone, they come last: the messages still at the source are set aside, the target's
-messages go back into the queue, and then the set-aside messages follow.
+To *set aside* messages is to move them into such a virtual host (with the prefix `ASIDE`), which
+has a queue for each queue that needs one. No client has access to it, and the moved vhost's
+policies and limits don't apply. When a move is continued, the set-aside messages are moved before
+those still in their queue. When a move is undone, they come last: the messages still at the source
+are set aside, the target's messages go back into the queue, and then the set-aside messages follow.
 
 A second temporary virtual host (`LEFT`) holds the messages that the target refuses because they are
 too large or their queue is full. The other messages are moved regardless.
 
 A third (`KEPT`) is for queues that would expire while a move is interrupted. It holds the messages
-that such a queue has received from the other side so far. When the move resumes, these messages go
-back into their queue before any others.
+that such a queue has received from the other broker so far. When the move resumes, these messages
+go back into their queue before any others.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ async def open_temporary(broker: MoveEnd, prefix: str, vhost: str, queue: str) -
 
 
 async def keep(link: AmqpClient, queue: str, messages: Sequence[MovedMessage]) -> None:
-    """Publish the messages to `queue` in wrapped form (see `message`), wait until the broker has
-    confirmed them all, and close the connection.
+    """Store `messages` in a `queue` of a temporary virtual host, and close the connection.
 
-    Raises MoveError, TransportError.
+    Each message is wrapped, so that the broker doesn't act on its properties (see `message`). This
+    waits until the broker has confirmed all messages. Raises `MoveError` or `TransportError`.
     """
     waiting = set(range(1, len(messages) + 1))
     done = asyncio.get_running_loop().create_future()

@@ -1,8 +1,8 @@
 """Copies bindings with the exact types of their arguments.
 
-The management API reports arguments without their types, but also a hash of the typed arguments. So
-the move creates a binding for each candidate type in a scratch virtual host, and takes the type
-whose hash matches.
+RabbitMQ's management API reports a binding's arguments without their AMQP types. But it also
+reports a hash of the typed arguments. So the move creates a binding for each candidate type in a
+scratch virtual host, and takes the type whose hash matches.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ async def find_types(vhost: str, source: MoveEnd, target: MoveEnd, bindings: lis
 
 
 def _digest(binding: Json) -> str:
-    """Return the hash of a binding's typed arguments, which ends its `properties_key`."""
+    """Return the hash of a binding's typed arguments, from the end of its `properties_key`."""
     return str(binding["properties_key"]).rpartition("~")[2]
 
 

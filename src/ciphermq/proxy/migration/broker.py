@@ -1,4 +1,4 @@
-"""One side of a move: its management API, and its nodes over AMQP."""
+"""The source or the target broker of a move, reached by its management API and by AMQP."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ciphermq.proxy.migration.management import EVERYTHING, Json, Management
 from ciphermq.proxy.migration.record import Side
 
 PRODUCT = "CipherMQ proxy: move"
-"""The product name of a move's own connections."""
+"""The client property `product`, by which a move recognises its own connections at a broker."""
 
 _NOT_FOUND = 404
 _POLL = 0.1
@@ -43,7 +43,7 @@ class MoveEnd:
         self.impersonator = False
         self.identity = self.version = ""
         self.ours: set[str] = set()
-        """Names of the move's own connections that were not made by `link`."""
+        """The broker's names for the move's AMQP 1.0 connections, which `link` doesn't track."""
         self._links: weakref.WeakSet[AmqpClient] = weakref.WeakSet()
 
     def __str__(self) -> str:
@@ -110,9 +110,9 @@ class MoveEnd:
     async def direct_clients(self, vhost: str, proxied: Sequence[Collection[str]]) -> list[Json]:
         """Return the connections that bypass the proxy, except the move's own.
 
-        The proxy adds a mark to each client's properties, unless that would make the login too
-        long. So `proxied` also lists, for each of the proxy's clients, the addresses by which the
-        broker may know it.
+        The proxy adds the property `amqpprox_client` to each client's login, unless that would make
+        the login too long. So `proxied` also lists, for each of the proxy's clients, the addresses
+        by which the broker may know it.
 
         A broker without statistics reports only a connection's name, which begins with the peer's
         address. Behind NAT, no name matches. Then only the numbers can be compared: return all
@@ -128,7 +128,10 @@ class MoveEnd:
         return clients if len(clients) > len(proxied) else []
 
     async def _unmarked(self, vhost: str) -> list[Json]:
-        """Return the connections that lack the proxy's mark, except the move's own."""
+        """Return the connections that the proxy has not marked with `amqpprox_client`.
+
+        The move's own connections are left out.
+        """
         return [
             each
             for each in await self.api.connections(vhost)
@@ -141,7 +144,9 @@ class MoveEnd:
         listed = {} if self.api.stats_disabled else await self.api.connections(vhost)
         found = {each["name"]: each for each in listed}
         users = {self.side.user, *await self.api.permissions(vhost)}
-        # This takes one request for each user, so avoid it if there are many.
+        # The list of all connections can be some seconds old, but the lists by user are current.
+        # They take one request for each user, so skip them if there are many users and the first
+        # list is available.
         if self.api.stats_disabled or len(users) <= _FEW_USERS:
             for each in await self.api.tracked(vhost, users):
                 found.setdefault(each["name"], each)

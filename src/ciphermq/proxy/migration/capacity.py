@@ -1,11 +1,11 @@
 """Fills a queue at the target beyond its length limit.
 
 A queue with a length limit can hold more than the limit, because its consumers' unacknowledged
-messages are requeued when their connections end. So the move fills the new queue up to its limit,
-and then fetches a message from the head for each message that it adds at the tail. When all
-messages are there, the move closes the connection that holds the fetched ones, and the broker
-requeues each in its place. The move uses Basic.Get rather than a consumer, because an auto-delete
-queue is deleted with its last consumer.
+messages are requeued when their connections end. To reproduce that, the move fills the new queue up
+to its limit, and then fetches a message from the head for each message that it adds at the tail.
+When all messages are there, the move closes the connection that holds the fetched ones, and the
+broker requeues each in its place. The move uses Basic.Get rather than a consumer, because an
+auto-delete queue is deleted with its last consumer.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _WINDOW: Final = 20
 
 
 class QueueCapacity:
-    """Tracks the free capacity of a queue at the target, and frees more."""
+    """Tracks how much room is left under a target queue's length limit, and makes more room."""
 
     def __init__(self, link: AmqpClient, queue: MovedQueue, before: int) -> None:
         self._link = link
@@ -43,14 +43,16 @@ class QueueCapacity:
         # free, and count only the bytes of fetched messages as free.
         self._free_bytes = 0 if before and queue.capacity_bytes is not None else self._most_bytes
         self.window = migration_limits.MOVE_PREFETCH
-        """How many messages may be unconfirmed at once."""
+        """How many messages may be published to the queue and not yet confirmed."""
         self._wanted = 0
         self._is_wanted = asyncio.Event()
         link.on_message = self._hold
 
     async def consume(self) -> None:
-        """Free capacity in a quorum queue by consuming all its messages. A quorum queue restores
-        the order of requeued messages only if they all come from one consumer.
+        """Make room in a quorum queue by consuming its messages without acknowledging them.
+
+        A consumer is used instead of Basic.Get, because a quorum queue restores the order of
+        requeued messages only if they all come from one consumer.
         """
         self._free = self._free_bytes = math.inf
         self.window = _WINDOW
@@ -71,8 +73,11 @@ class QueueCapacity:
         return True
 
     async def make(self, settled: Callable[[], bool], proceed: Callable[[], None]) -> None:
-        """Fetch messages whenever `take` needs capacity, and call `proceed` after each. `settled`
-        returns whether all published messages have reached the queue."""
+        """Make room in the queue whenever `take` needs it, by fetching a message without an ack.
+
+        Call `proceed` after each fetch. `settled` returns whether all published messages have
+        reached the queue.
+        """
         get = methods.AmqpGet(queue=self._queue)
         with contextlib.suppress(CipherMQError):
             while True:
@@ -81,8 +86,9 @@ class QueueCapacity:
                 before = settled()
                 answer: object = await self._link.call(get, spec.Basic.GetOk, spec.Basic.GetEmpty)
                 if isinstance(answer, spec.Basic.GetEmpty):
-                    # The queue is empty, so let the message through: the queue itself refuses it if
-                    # it is too large.
+                    # There is nothing to fetch. If every published message had already arrived, the
+                    # queue really is empty, so let the waiting message through: the queue itself
+                    # refuses it if it is too large. Otherwise wait and try again.
                     if before:
                         self._free, self._free_bytes = (
                             self._most,
@@ -91,7 +97,8 @@ class QueueCapacity:
                     else:
                         await asyncio.sleep(_SETTLE)
                 proceed()
-        # This queue doesn't allow Basic.Get, so let it refuse the excess.
+        # Basic.Get has failed, for example because this queue doesn't allow it. So stop tracking
+        # the capacity, and let the queue refuse the messages that don't fit.
         self._free = self._free_bytes = math.inf
         proceed()
 

@@ -23,8 +23,8 @@ class Changes(msgspec.Struct, kw_only=True):
     """How definitions change between source and target.
 
     A newer RabbitMQ refuses some definitions of an older one. Definitions with an equivalent are
-    changed, and the others may be left behind. The move's record keeps the changes with the
-    original definitions, so that an undo restores them at the old broker.
+    changed, and the others may be left behind. The move's record file keeps the original
+    definitions too, so that an undo can restore them at the old broker.
     """
 
     there: Instead = msgspec.field(default_factory=dict)
@@ -53,8 +53,9 @@ class Changes(msgspec.Struct, kw_only=True):
         return Changes(there=self.here, here=self.there)
 
     def again(self) -> Changes:
-        """Return the changes for a new attempt. Definitions that were left behind are no longer
-        marked, because the user has to decide about them again.
+        """Return the changes that a new attempt at the move starts with.
+
+        Decisions to leave a definition behind are dropped, because the user has to make them again.
         """
         found = Changes()
         for kind, things in self.there.items():

@@ -1,4 +1,4 @@
-"""A client for the commands of the proxy's control language that a move needs."""
+"""Sends the running proxy the control commands that are needed to move a virtual host."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ class ProxyControl:
         await self.say("VHOST", "PAUSE", vhost)
 
     async def report(self, vhost: str, progress: str) -> None:
-        """Have the proxy's page show the move's progress."""
+        """Send the move's progress to the proxy, which shows it on its web page."""
         shown = " ".join(progress.split()).encode()[: proxy_limits.MAX_PROXY_NAME]
         await self.say("VHOST", "MOVING", vhost, shown.decode(errors="ignore"))
 
@@ -127,8 +127,10 @@ class ProxyControl:
         return [session["id"] for session in await self._at_a_broker(vhost)]
 
     async def addresses(self, vhost: str) -> list[tuple[str, str]]:
-        """Return the two addresses by which a broker may know each of the vhost's sessions: the
-        proxy's address, and the client's, which applies if the proxy sends a PROXY header.
+        """Return the two addresses by which a broker may know each of the vhost's sessions.
+
+        The first is the proxy's own address. The second is the client's address, which the broker
+        sees if the proxy sends a PROXY header.
         """
         sessions = await self._at_a_broker(vhost)
         return [(session["egressLocal"], session["ingressRemote"]) for session in sessions]

@@ -62,7 +62,10 @@ async def copy_vhost(
 
 
 async def restore_queues(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
-    """Recreate the queues that `target` has lost in a restart or with their last consumer."""
+    """Recreate the queues that `target` has lost.
+
+    A queue can vanish when its broker restarts, or when its last consumer ends.
+    """
     wanted = await source.definitions(vhost)
     if wanted is not None:
         await restore(vhost, wanted, target)

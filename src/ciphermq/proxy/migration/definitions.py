@@ -15,8 +15,8 @@ from ciphermq.proxy.migration.moved_queue import is_ours
 
 Json = dict[str, Any]
 
-# The runtime parameters that are copied, because they only configure the vhost. All others start
-# something, such as a shovel or a federation link, that must not run on both sides.
+# The runtime parameters that are copied, because they only configure the vhost. Other parameters
+# start something, such as a shovel or a federation link, that must not run on both sides.
 _OWN_PARAMETERS: Final = frozenset({"operator_policy", "vhost-limits"})
 
 _SHRINKING: Final = frozenset(
@@ -56,7 +56,7 @@ class Definitions:
     policies: dict[Hashable, Json] = field(default_factory=dict)
     parameters: dict[Hashable, Json] = field(default_factory=dict)
     left_out: list[str] = field(default_factory=list)
-    """Parameters that are not copied."""
+    """Descriptions of the runtime parameters that are not copied, such as shovels."""
 
     @classmethod
     def of(cls, exported: Mapping[str, Any]) -> Definitions:

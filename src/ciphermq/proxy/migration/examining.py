@@ -1,8 +1,9 @@
 """Finds out before a move what the target would refuse.
 
-The plan tries definitions at the target, whatever its version and settings. So it finds an exchange
-type whose plugin is missing, a policy of a removed feature, an unreachable port and messages over
-the size limit before any client is disconnected.
+This module creates the definitions in a scratch virtual host at the target, which works for any
+version and settings of RabbitMQ. So problems show before any client is disconnected: an exchange
+type whose plugin is missing, a policy for a removed feature, an unreachable port, or messages over
+the size limit.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ from ciphermq.proxy.migration.message import MovedMessage
 from ciphermq.proxy.migration.scratch import NO_QUEUE, scratch
 
 _CONNECTIONS_PER_QUEUE = 3
-"""Connections needed to move one queue: to consume, to publish or free capacity, and to count."""
+"""The connections that are needed to move one queue.
+
+One consumes, one publishes or makes room in a full queue, and one counts messages.
+"""
 _LATE = 8.0
 _LOOK_AGAIN = 0.5
 _SMALL = 1 << 20
@@ -121,8 +125,8 @@ async def _compare_connections(
     """Add a problem to `found` if a connection limit on either side is too low for the move."""
     listed = [each for each in await source.api.queues(vhost) if is_movable(each)]
     guards = sum(1 for each in listed if each["auto_delete"])
-    # Expiring queues are kept alive at both sides: each quorum queue needs a connection, and all
-    # others share one.
+    # Queues that expire when unused must be kept alive at both brokers during the move. That takes
+    # a connection for each quorum queue, and one more for all other such queues.
     expiring = [each["type"] for each in listed if definitions.expires_after(each) is not None]
     both = expiring.count("quorum") + (expiring.count("quorum") < len(expiring))
     here = await source.api.limit(vhost)
@@ -150,7 +154,7 @@ _DEFAULT_MAX_MESSAGE: Final = 16 * limits.MIB
 
 @dataclass
 class TrialResult:
-    """The definitions that the target refuses, and their replacements."""
+    """The result of trying definitions at the target: what it refuses, and what to use instead."""
 
     changes: Changes = field(default_factory=Changes)
     notes: list[str] = field(default_factory=list)
@@ -286,7 +290,8 @@ async def takes(link: AmqpClient, size: int) -> int | None:
     message = MovedMessage(0, b"", b"", first[7:-1], b"".join(frames))
     link.publish(b"", NO_QUEUE, message, mandatory=False)
     try:
-        # The channel's answer shows that the broker has handled the message.
+        # Make a round trip on the channel. Its answer shows that the broker has handled the message
+        # without closing the channel.
         await link.call(spec.Basic.Qos(prefetch_count=1), spec.Basic.QosOk)
     except MoveError as error:
         said = re.search(r"max size (\d+)", str(error))

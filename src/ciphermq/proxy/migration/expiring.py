@@ -1,11 +1,11 @@
 """Keeps alive queues that expire when unused: `x-expires`, or `expires` in a policy.
 
-A move disconnects all clients, so the broker would delete such a queue with its messages. A passive
-declare restarts a classic queue's timer, so the move repeats that at both sides until clients are
-back. A consumer would also work, but a client's exclusive consumer keeps others out, and an
-auto-delete queue is deleted with its last consumer. For a quorum queue, only a consumer restarts
-the timer, so `KeepAliveConsumers` adds one that gets no messages. RabbitMQ from 4.0 on supports
-such a consumer only in AMQP 1.0.
+Moving a virtual host disconnects all its clients, so the broker would delete such a queue with its
+messages. A passive declare restarts a classic queue's timer, so the move repeats that at both
+brokers until clients are back. A consumer would also work, but a client's exclusive consumer keeps
+others out, and an auto-delete queue is deleted with its last consumer. For a quorum queue, only a
+consumer restarts the timer, so `KeepAliveConsumers` adds one that gets no messages. RabbitMQ from
+4.0 on supports such a consumer only in AMQP 1.0.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ciphermq.proxy.migration.amqp_client import AmqpClient
 from ciphermq.proxy.migration.broker import MoveEnd
 
 _RENEWALS_PER_EXPIRY: Final = 5
-"""How many times a queue is declared within its expiry time."""
+"""How many times a queue is declared within its `x-expires` time, to keep it alive."""
 _MAX_INTERVAL: Final = 60.0
 _MIN_INTERVAL: Final = 0.05
 _NOT_FOUND: Final = 404
@@ -45,12 +45,12 @@ class QueueRenewal:
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self.gone: set[str] = set()
-        """Queues that were deleted, or expired despite the renewal."""
+        """The queues that no longer exist: they were deleted, or expired despite being declared."""
 
     async def watch(self, queues: Mapping[str, float]) -> None:
-        """Add these queues to the renewal. `queues` maps names to expiry times in seconds.
+        """Keep these queues alive from now on, by declaring them regularly.
 
-        Raises MoveError, TransportError.
+        `queues` maps names to expiry times in seconds. Raises `MoveError` or `TransportError`.
         """
         new = {name: seconds for name, seconds in queues.items() if name not in self._queues}
         if not new:
@@ -87,8 +87,8 @@ class QueueRenewal:
                 (each.due for each in self._queues.values()), default=loop.time() + _MAX_INTERVAL
             )
             await asyncio.sleep(max(due - loop.time(), _MIN_INTERVAL / 2))
-            # If the broker doesn't answer, other code ends the move. The broker's queues can expire
-            # only while it is running, so just keep trying.
+            # Ignore errors and keep trying. If the broker doesn't answer, other code ends the move,
+            # and a broker that is down can't expire its queues.
             with contextlib.suppress(CipherMQError):
                 await self._renew()
 

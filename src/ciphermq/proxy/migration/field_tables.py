@@ -2,8 +2,8 @@
 
 The management API reports `5` for a number of any of nine types. It reports `"undefined"` for
 AMQP's void, with which a binding of a headers exchange tests only for a header's presence. A
-binding made from such a report may never match. The module `bindings` recovers the types from the
-candidates that this module lists.
+binding made from such a report may never match. This module lists the types that a reported value
+could have, and `bindings` finds the right one.
 
 A typed value is a pair of RabbitMQ's name of the type and the value. A table is a list of names and
 typed values.

@@ -44,17 +44,22 @@ class _Consumer:
 
     link: AmqpClient
     held: list[MovedMessage] = field(default_factory=list)
-    """Messages that the queue delivered despite the precautions."""
+    """Messages that the broker has delivered although this consumer is meant to get none."""
 
 
 class KeepAliveConsumers:
-    """The keep-alive consumers on one broker's queues, from `watch` until `close`."""
+    """Consumers that keep a broker from deleting queues while a move has disconnected the clients.
+
+    They run from `watch` or `watch_expiring` until `close`.
+    """
 
     def __init__(self) -> None:
         self._consumers: dict[str, _Consumer] = {}
         self._quorum_consumers: dict[str, AmqpClient | IdleReceiver | None] = {}
-        """The consumers of expiring quorum queues. The value is None while `release` has handed the
-        queue over to the drain.
+        """The consumer of each quorum queue that expires when unused.
+
+        The value is None while the consumer is suspended, so that the queue's messages can be
+        moved.
         """
 
     @property
@@ -69,7 +74,7 @@ class KeepAliveConsumers:
         return queue in self._consumers or self._quorum_consumers.get(queue) is not None
 
     async def watch_expiring(self, broker: MoveEnd, vhost: str, queues: Iterable[str]) -> None:
-        """Add a consumer without credit to each of these quorum queues."""
+        """Keep these quorum queues from expiring, by adding a consumer that gets no messages."""
         for queue in queues:
             if queue not in self._quorum_consumers:
                 self._quorum_consumers[queue] = await _idle(broker, vhost, queue)
@@ -102,13 +107,15 @@ class KeepAliveConsumers:
         return refused
 
     async def release(self, queue: str, link: AmqpClient) -> None:
-        """Hand a queue over to `link` if the keep-alive consumer holds one of its messages. `link`
-        starts consuming first, then the keep-alive consumer ends, which requeues the message in its
-        original position.
+        """Make all of a queue's messages available to `link`, the connection that will move them.
 
-        An expiring quorum queue is always handed over, because if it allows only a single active
-        consumer, the keep-alive consumer would be that one. The queue won't expire in the short
-        time until `link` consumes from it.
+        If the keep-alive consumer holds a message, `link` starts consuming first, so that an
+        auto-delete queue is never without a consumer. Then the keep-alive consumer ends, which
+        requeues the message in its original position.
+
+        The keep-alive consumer of an expiring quorum queue always ends. If the queue allows only a
+        single active consumer, `link` would otherwise get nothing. The queue won't expire in the
+        short time until `link` consumes from it.
         """
         if (idle := self._quorum_consumers.get(queue)) is not None:
             self._quorum_consumers[queue] = None
@@ -131,12 +138,15 @@ class KeepAliveConsumers:
             link.requeue(message.tag)
 
     async def resume(self, broker: MoveEnd, vhost: str, queue: str) -> None:
-        """Restore the keep-alive consumer of an expiring queue that `release` has handed over."""
+        """Restart the keep-alive consumer of an expiring queue, after `release` has ended it."""
         if queue in self._quorum_consumers and self._quorum_consumers[queue] is None:
             self._quorum_consumers[queue] = await _idle(broker, vhost, queue)
 
     async def wait_for_others(self, broker: MoveEnd, vhost: str) -> None:
-        """Wait until each queue has another consumer or is empty, or until the timeout."""
+        """Wait until each watched queue is empty or has a client's consumer, or until a timeout.
+
+        The broker deletes an auto-delete queue if the keep-alive consumer ends as its last one.
+        """
         with contextlib.suppress(CipherMQError, TimeoutError):
             async with asyncio.timeout(limits.MOVE_CLOSE_TIMEOUT):
                 link = await broker.link(vhost)

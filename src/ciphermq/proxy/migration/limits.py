@@ -11,9 +11,11 @@ MOVE_ANSWER_TIMEOUT: Final = 60.0
 """Timeout for one answer from a management API or the proxy. Importing 10,000 queues takes 20 s."""
 
 MOVE_PREFETCH: Final = 1000
-"""Messages in flight per queue. RabbitMQ confirms at least every 25 ms, so this allows 40,000
-messages a second for each queue. This is also the maximum number of duplicates when the move or the
-target broker is killed. Killing the source broker can cause the same number.
+"""The most messages of one queue that are on their way from the source to the target.
+
+RabbitMQ confirms at least every 25 ms, so this allows 40,000 messages a second for each queue. It
+is also the maximum number of duplicates when the move or the target broker is killed. Killing the
+source broker can cause the same number.
 """
 
 MOVE_CLOSE_TIMEOUT: Final = 15.0

@@ -122,7 +122,9 @@ class _Command:
             await self._resume(known, logins, back=False)
         elif known.in_progress:
             undo = self._undoes(known)
-            if undo and known.step == "remapped":  # all messages have moved: move them back
+            # All messages have already moved, so undo the move by a new one in the opposite
+            # direction.
+            if undo and known.step == "remapped":
                 await self._begin_next(known, logins)
             else:
                 await self._resume(known, logins, back=undo)
@@ -132,8 +134,9 @@ class _Command:
             await self._begin_next(known, logins)
 
     def _undoes(self, known: MoveRecord) -> bool:
-        """Return whether the arguments ask to undo the move in progress. If that move is itself a
-        move back, `--back` continues it.
+        """Return whether the arguments ask to undo the unfinished move `known`, not to continue it.
+
+        If that move itself reverses an earlier one, `--back` means to continue it.
         """
         to = self._args.to
         if self._args.back or to in {known.source.name, known.target.name}:
@@ -144,8 +147,10 @@ class _Command:
         )
 
     async def _begin_next(self, known: MoveRecord | None, logins: list[ManagementLogin]) -> None:
-        """Begin a move. If it fails before any message is moved, unpause the clients that an
-        earlier run left paused when it was killed.
+        """Begin a new move.
+
+        An earlier run that was killed may have left the vhost paused. If the new move fails before
+        any message is moved, unpause the vhost.
         """
         try:
             await self._begin(await self._next(known, logins), logins)
@@ -175,7 +180,7 @@ class _Command:
         self._records.write(known)
 
     async def _has_refused_messages(self, known: MoveRecord) -> bool:
-        """Whether the vhost is already at its target, with refused messages still left behind."""
+        """Return whether the move is finished except for messages that the new broker refused."""
         home = known.home
         if not (known.left and known.finished and self._args.to == home.name):
             return False
@@ -186,8 +191,9 @@ class _Command:
     def _logins(self, known: MoveRecord | None) -> list[ManagementLogin]:
         """Return the logins for source and target, from the arguments or the last move's record.
 
-        When `--back` is repeated to continue a move back, "source" and "target" keep their meaning
-        from the first `--back`, although the record has them swapped.
+        A move back swaps source and target in its record. But if the user repeats `--back` to
+        continue that move, the options `--source` and `--target` must mean the same as the first
+        time. So they are swapped back here.
         """
         args, found = self._args, []
         sides: list[Side | None] = [None, None]
@@ -223,8 +229,11 @@ class _Command:
         )
 
     def _changes(self, now: Target, then: Target, known: MoveRecord | None) -> Changes:
-        """Return the definition changes of an earlier move between the same two sides. They are
-        reversed for a move back, and unchanged for a retry after an undo or a failure."""
+        """Return how an earlier move between the same two brokers changed the definitions.
+
+        The changes are reversed if this move goes back, and are the same if it is a retry after an
+        undo or a failure.
+        """
         if known is None:
             return Changes()
         sides = known.source.name, known.target.name
@@ -342,7 +351,7 @@ class _Command:
         seconds: float,
         left: Mapping[str, Mapping[str, int]] | None = None,
     ) -> None:
-        """Print which side the vhost is on now."""
+        """Print which backend or farm the vhost is at now."""
         back = record.step in {"undone", "prepared"}
         side = record.source if back else record.target
         if self._args.json:
@@ -364,9 +373,9 @@ def _name_left(mover: Mover) -> None:
     )
 
 
-if __name__ == "__main__":  # ciphermq-proxy-ctl replaces itself with this process
-    # ciphermq-proxy-ctl lets these signals kill the process, but an interrupted move has to clean
-    # up.
+if __name__ == "__main__":  # ciphermq-proxy-ctl starts this module with exec
+    # ciphermq-proxy-ctl has set SIGPIPE and SIGINT to kill the process. Restore Python's usual
+    # handling, because an interrupted move has to clean up.
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     sys.exit(main(sys.argv[1], sys.argv[2:]))

@@ -85,7 +85,8 @@ class Management:
     async def identity(self) -> tuple[str, str, bool]:
         """Return the cluster's name, its version, and whether our user may publish as other users.
 
-        Also sets `stats_disabled`. An API without statistics lists no connections.
+        This also sets `stats_disabled`, which matters because an API without statistics lists no
+        connections.
 
         Raises `MoveError` if our user is not an administrator, because other users can't see all
         definitions.
@@ -139,8 +140,10 @@ class Management:
         return found
 
     async def only_consumers(self, vhost: str) -> list[str]:
-        """Return the auto-delete queues that have an exclusive consumer. Without statistics, the
-        API shows none.
+        """Return the auto-delete queues that have an exclusive consumer.
+
+        The result is empty if the broker's statistics are disabled, because the API then lists no
+        consumers.
         """
         listed = [] if self.stats_disabled else await self.ask("GET", "consumers", vhost) or []
         queues = {each["queue"]["name"] for each in listed if each.get("exclusive")}
@@ -187,8 +190,9 @@ class Management:
         if tags := metadata.get("tags"):
             body["tags"] = ",".join(tags)
         kind = _queue_type(like)
-        # Set the default queue type unless both are classic. Otherwise a queue that is declared
-        # without a type could get a different type on this broker.
+        # Set the default queue type explicitly, unless both the original vhost and this broker
+        # default to classic queues. Otherwise a queue that is declared without a type could get a
+        # different type on this broker.
         if kind != _CLASSIC or self.queue_type != _CLASSIC:
             body["default_queue_type"] = kind
             body["defaultqueuetype"] = kind  # the setting's name before RabbitMQ 3.11.12

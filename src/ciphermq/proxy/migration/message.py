@@ -1,6 +1,6 @@
-"""A message as the move forwards it: raw frames, which can be wrapped.
+"""A message that is being moved between brokers, kept as its raw frames.
 
-A message that is set aside or left at the source is wrapped: it keeps its body, and a single header
+A message that has to wait in a temporary queue is *wrapped*: it keeps its body, and a single header
 holds its original properties, exchange and routing key. So the broker doesn't act on the original
 properties: the message doesn't expire, and is not copied to other queues.
 """
@@ -31,7 +31,7 @@ _FIXED_SIZES: Final = {1 << 12: 1, 1 << 11: 1, 1 << 6: 8}
 """The sizes of delivery mode, priority and timestamp, by their flags."""
 _SIZE: Final = struct.Struct(">Q")
 _WRAPPER_HEADER: Final = b"\x0dciphermq-movex"
-"""The encoded name of the wrapper's header, and its field type (bytes)."""
+"""The encoded name and field type (bytes) of the header that stores the original properties."""
 _WRAPPED_FLAGS: Final = ((1 << 13) | (1 << 12)).to_bytes(2, "big")
 """The flags of a message with headers and a delivery mode."""
 _DURABLE: Final = b"\x02"
@@ -49,7 +49,7 @@ class MovedMessage(NamedTuple):
     header: bytes
     frames: bytes
     redelivered: bool = False
-    """Whether it may have been delivered before."""
+    """Whether the broker may have delivered the message before."""
 
     @property
     def size(self) -> int:
@@ -63,7 +63,10 @@ class MovedMessage(NamedTuple):
 
     @property
     def has_copies(self) -> bool:
-        """Whether the message may have a CC header, which the default exchange would follow."""
+        """Whether the message may have a CC header.
+
+        The default exchange would copy such a message to the queues that the header names.
+        """
         return b"\x02CC" in self.header
 
     @property
@@ -90,7 +93,11 @@ class MovedMessage(NamedTuple):
         return int.from_bytes(self.header[_FLAGS_AT : _FLAGS_AT + 2], "big")
 
     def wrapped(self, frame_max: int) -> MovedMessage:
-        """Return the wrapped message. Raises MoveError if its headers are too large for that."""
+        """Return a copy for a temporary queue, with the properties and route packed into a header.
+
+        The broker then doesn't act on the original properties. Raises `MoveError` if the new header
+        frame would exceed `frame_max`.
+        """
         rest = b"".join(
             (
                 bytes((len(self.exchange),)),
@@ -117,8 +124,9 @@ class MovedMessage(NamedTuple):
         return MovedMessage(self.tag, b"", b"", header, frame + body)
 
     def unwrapped(self) -> MovedMessage:
-        """Return the original of a wrapped message. Raises `MoveError` if this one is not
-        wrapped.
+        """Undo `wrapped`, and return the original message.
+
+        Raises `MoveError` if this message is not a result of `wrapped`.
         """
         try:
             start = self.header.index(_WRAPPER_HEADER, _FLAGS_AT) + len(_WRAPPER_HEADER)

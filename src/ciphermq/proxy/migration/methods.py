@@ -23,22 +23,22 @@ _NO_CREDIT = encode(
 
 
 class _AnyName:
-    """A method whose names only the broker validates."""
+    """A mixin that turns off pamqp's validation of names, leaving that to the broker."""
 
     def validate(self) -> None:
-        """Accept everything."""
+        """Accept any names."""
 
 
 class AmqpOpen(_AnyName, spec.Connection.Open):
-    """Connection.Open, to a virtual host of any name."""
+    """Connection.Open that accepts any vhost name, even one that pamqp would refuse."""
 
 
 class AmqpDeclareQueue(_AnyName, spec.Queue.Declare):
-    """Queue.Declare for any name."""
+    """Queue.Declare that accepts any queue name, even one that pamqp would refuse."""
 
 
 class _AnyArguments(_AnyName, pamqp.base.Frame):
-    """A method whose last argument is the pre-encoded `table`."""
+    """A method whose last argument is a field table, which is given already encoded in `table`."""
 
     table: bytes = bytes(4)
 
@@ -47,30 +47,33 @@ class _AnyArguments(_AnyName, pamqp.base.Frame):
 
 
 class AmqpBindQueue(_AnyArguments, spec.Queue.Bind):
-    """Queue.Bind for any names, and arguments of any types."""
+    """Queue.Bind that accepts names that pamqp would refuse, and an already encoded `table`."""
 
 
 class AmqpBindExchange(_AnyArguments, spec.Exchange.Bind):
-    """Exchange.Bind for any names, and arguments of any types."""
+    """Exchange.Bind that accepts names that pamqp would refuse, and an already encoded `table`."""
 
 
 class AmqpDeclareExchange(_AnyName, spec.Exchange.Declare):
-    """Exchange.Declare for any name."""
+    """Exchange.Declare that accepts any exchange name, even one that pamqp would refuse."""
 
 
 class AmqpDeleteExchange(_AnyName, spec.Exchange.Delete):
-    """Exchange.Delete for any name."""
+    """Exchange.Delete that accepts any exchange name, even one that pamqp would refuse."""
 
 
 class AmqpConsume(_AnyName, spec.Basic.Consume):
-    """Basic.Consume for any name."""
+    """Basic.Consume that accepts any queue name, even one that pamqp would refuse."""
 
 
 class AmqpConsumeWithoutCredit(_AnyArguments, spec.Basic.Consume):
-    """Basic.Consume without credit: brokers that support it deliver no message."""
+    """Basic.Consume with the argument `x-credit` set to 0.
+
+    A broker that supports the argument delivers no message to this consumer.
+    """
 
     table = _NO_CREDIT
 
 
 class AmqpGet(_AnyName, spec.Basic.Get):
-    """Basic.Get for any name."""
+    """Basic.Get that accepts any queue name, even one that pamqp would refuse."""

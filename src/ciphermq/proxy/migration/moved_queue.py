@@ -1,4 +1,4 @@
-"""The input, helpers and result of draining one queue."""
+"""The settings, helpers and result for moving one queue's messages (a *drain*)."""
 
 from __future__ import annotations
 
@@ -40,19 +40,22 @@ def is_ours(name: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class MovedQueue:
-    """The details of a queue that the drain needs."""
+    """The settings for moving one queue's messages."""
 
     name: str
     exclusive: bool = True
     """Whether to consume exclusively. Some queue types don't support that."""
     guards: int = 0
-    """How many keep-alive consumers the move has on the queue."""
+    """How many consumers the move itself has on the queue, to keep the broker from deleting it."""
     counts_returns: bool = False
     """Whether the queue drops messages that are redelivered too often, as a quorum queue does."""
     strict: bool = False
     """Whether the queue drops every message that is requeued."""
     wrap: Literal["", "on", "off"] = ""
-    """`on` wraps the messages, to set them aside. `off` unwraps them, to put them back."""
+    """Whether to pack each message's properties into a header (`on`), or unpack them (`off`).
+
+    Messages are packed while they wait in a temporary queue. See `MovedMessage.wrapped`.
+    """
     capacity: int | None = None
     """The target queue's limit in messages, above which it refuses publishes."""
     capacity_bytes: int | None = None
@@ -60,41 +63,43 @@ class MovedQueue:
     quorum_there: bool = False
     """Whether the target's queue is a quorum queue."""
     leaves: bool = False
-    """Whether messages that the target's queue refuses are left at the source."""
+    """Whether messages that the target refuses stay at the source, instead of ending the move."""
     left: bool = False
-    """Whether the drain is retrying messages that an earlier attempt left at the source. Messages
-    that are refused again stay where they are.
+    """Whether these messages were refused by the target earlier, and are being tried again.
+
+    Messages that are refused again stay where they are.
     """
 
 
 @dataclass(slots=True)
 class Drained:
-    """The running result of draining a queue."""
+    """The counts so far, while one queue's messages are being moved."""
 
     moved: int = 0
     moved_bytes: int = 0
     before: int = 0
-    """The number of messages in the target's queue before the drain began."""
+    """The number of messages that the target's queue held before any were moved into it."""
     expiring: bool = False
     """Whether any of the moved messages has its own time to live."""
 
 
 @dataclass(frozen=True, slots=True)
 class DrainHelpers:
-    """Helpers that a drain calls only when messages can't take the normal path."""
+    """Callbacks for the special cases in moving a queue, such as a target that refuses messages."""
 
     aside: Callable[[str], Awaitable[AmqpClient]]
-    """Connect to the temporary virtual host at the source where this queue's messages are set
-    aside.
+    """Connect to the source's temporary virtual host that holds messages of an interrupted move.
+
+    The argument is the name of the queue to declare there.
     """
     holder: Callable[[], Awaitable[AmqpClient]]
     """Open one more connection to the target."""
     cut: Callable[[AmqpClient], Awaitable[None]]
     """Make the target close a connection, so that it never reads what is still in its buffer."""
     release: Callable[[str, AmqpClient], Awaitable[None]]
-    """Cancel the move's keep-alive consumer on a queue, and hand the queue to this connection."""
+    """End the consumer that keeps a queue alive, if it would keep messages from this connection."""
     leave: Callable[[str], Awaitable[AmqpClient]] | None = None
-    """Connect to the temporary virtual host at the source where refused messages are left."""
+    """Connect to the source's temporary virtual host for messages that the target refuses."""
 
 
 async def shielded(work: Coroutine[Any, Any, None]) -> None:
@@ -120,7 +125,7 @@ async def wait_until_unused(source: AmqpClient, queue: MovedQueue, max_wait: flo
 
 
 async def make_exchange(target: AmqpClient, queue: str) -> None:
-    """Make the exchange that routes only to this queue."""
+    """Declare a temporary fanout exchange at the target that routes only to `queue`."""
     name = exchange_for(queue)
     declare = methods.AmqpDeclareExchange(exchange=name, exchange_type="fanout", durable=True)
     await target.call(declare, spec.Exchange.DeclareOk)

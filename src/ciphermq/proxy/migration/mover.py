@@ -1,16 +1,16 @@
-"""The steps of a move in their order, and what happens when one of them fails.
+"""The steps of moving a virtual host to another broker, and what happens when one of them fails.
 
 If the move fails before the first message is moved, it unpauses the vhost at the source: clients
 have noticed only a reconnect. From the first message to the last, the queues are split between the
-two sides, so the vhost stays paused until the move is continued or undone.
+two brokers, so the vhost stays paused until the move is continued or undone.
 
-Messages can't be inserted at the head of a queue. So an undo first sets aside the messages that are
-still at the source, then moves the target's messages back, and then appends the messages that it
-set aside. This works even if the target accepts no more messages.
+Messages can't be inserted at the head of a queue. So an undo first *sets aside* the messages that
+are still at the source, in a temporary virtual host. Then it moves the target's messages back, and
+appends the messages that it set aside. This works even if the target accepts no more messages.
 
-Queues that expire when unused are kept alive at both sides, from before clients are held until they
-are back. Nothing keeps them alive between two attempts, so an interrupted move sets their messages
-aside, and the next attempt recreates them.
+Queues that expire when unused are kept alive at both brokers, from before the vhost is paused until
+the clients are back. Nothing keeps them alive between two attempts, so an interrupted move sets
+their messages aside, and the next attempt recreates the queues.
 """
 
 from __future__ import annotations
@@ -50,8 +50,9 @@ _NEW_QUORUM_QUEUE_WAIT = 2.0
 half a second, and loses its messages if the node crashes before that.
 """
 _SLOW = 6.0
-"""Seconds of waiting for clients to leave, after which the user is told the reason. A broker's list
-of connections may be 5 s old.
+"""How long the move waits for clients to leave the source before it tells the user why it waits.
+
+The time is above 5 s, because a broker's list of connections may be that old.
 """
 
 
@@ -69,7 +70,7 @@ async def _run_to_completion(work: Coroutine[Any, Any, None]) -> bool:
 
 
 class Mover:
-    """Moves one vhost from its record's source to its target."""
+    """Moves one vhost between the two brokers that a `MoveRecord` names."""
 
     def __init__(
         self,
@@ -94,12 +95,13 @@ class Mover:
         self._interrupted = False
         """Whether the user interrupted the final steps, which are completed regardless."""
         self._expiry_at_risk = False
-        """Whether an interrupted move has failed to set aside the messages of expiring queues."""
+        """Whether an interrupted move could not save the messages of queues that will expire."""
         self._keep_file: bool | None = None
         self._target_gone = False
         self.left: dict[str, dict[str, int]] = {}
-        """The number of messages that the other side has refused, by the side that still holds them
-        and by queue.
+        """The numbers of messages that were refused and not moved, by broker and by queue.
+
+        The broker is the one that still holds the messages.
         """
 
     @property
@@ -140,7 +142,8 @@ class Mover:
                 f"{self.record.source}: {why}"
             ) from error
         except BaseException:
-            # This is a bug in the move. If no message has moved, don't leave the clients paused.
+            # An unexpected exception is a bug in the move. If no message has moved yet, don't leave
+            # the clients paused.
             if self.record.step == "prepared":
                 await asyncio.shield(self._unpause())
             raise
@@ -153,8 +156,11 @@ class Mover:
             await self._renewals[broker].close()
 
     async def _save_vanishing_queues(self) -> None:
-        """Set aside the messages of queues that will be deleted once the move stops keeping them
-        alive."""
+        """Save the messages of auto-delete and expiring queues in a temporary virtual host.
+
+        The move is stopping, and the broker will delete those queues once the move no longer keeps
+        them alive.
+        """
         source, target = self._source, self._target
         if self.record.step == "returning":
             source, target = target, source
@@ -167,8 +173,9 @@ class Mover:
                 self._expiry_at_risk = bool(self._expiring)
         if self._expiring and self.record.step != "remapped":
             try:
-                # An earlier attempt may have left messages in KEPT, which belong after those in the
-                # queue. Put them back first, so that all are set aside in order.
+                # An earlier attempt may have left messages in the temporary vhost `KEPT`, which
+                # belong after those in the queue. Put them back into the queue first, so that all
+                # messages are then saved in the right order.
                 await take_back(self.vhost, target, target, self._progress, KEPT)
                 await self._set_vanishing_aside(target, KEPT)
             except CipherMQError:
@@ -265,8 +272,9 @@ class Mover:
         await self._recreate_expired()
         before = await count_temporary(self._source, ASIDE, self.vhost)
         if before and self.record.step == "draining":
-            # The set-aside messages are the first of their queues. So set the remaining messages
-            # aside behind them, and then put all of them back in order.
+            # The messages in the temporary vhost are older than those still in their queues, and
+            # can't be inserted at the head. So move the remaining messages there too, and then put
+            # all of them back in order.
             here = await self._source.counts(self.vhost, list(before))
             rest = {name: count for name, count in here.items() if count}
             guard = self._guards[self._source]
@@ -293,7 +301,7 @@ class Mover:
         return moved
 
     async def _move_contents(self) -> int:
-        """Do all steps before the remap, and return how many messages were moved."""
+        """Pause the vhost, and move its definitions and messages. Return the number of messages."""
         if self.record.step != "prepared":
             await self._hold()
             await self._recreate_expired()
@@ -319,11 +327,11 @@ class Mover:
             definitions = await self._source.definitions(self.vhost) or Definitions()
             self.record.expiring = definitions.only(self._expiring).exported()
         self._note("draining")
-        # Messages that an earlier attempt has left at the source come before the others.
+        # Messages that the target refused in an earlier attempt are the oldest, so move them first.
         moved = await take_left(self.vhost, self._source, self._target, self._progress)
         moved += await self._drain(self._source, self._target)
-        # If this move reverses an earlier one, also handle the messages that the earlier move left
-        # behind.
+        # If this move reverses an earlier one, our target may still hold messages that were refused
+        # during that move. Put them back into their queues.
         moved += await take_left(self.vhost, self._target, self._target, self._progress)
         self._check_kept()
         return moved
@@ -331,14 +339,15 @@ class Mover:
     # --- queues that expire when unused ----------------------------------------------------------
 
     async def _keep_expiring(self) -> None:
-        """Keep expiring queues alive from now on, at both sides."""
+        """Find the queues that expire when unused, and keep them alive at both brokers."""
         brokers = [self._source] if self._target_gone else [self._source, self._target]
         listed = {
             broker: [each for each in await broker.api.queues(self.vhost) if is_movable(each)]
             for broker in brokers
         }
         for each in itertools.chain.from_iterable(listed.values()):
-            # A broker reports a new queue's policies late, so apply either side's report to both.
+            # A broker reports a new queue's policies late. So if either broker reports an expiry
+            # time for a queue, assume it at both.
             seconds = expires_after(each)
             if seconds is not None:
                 known = self._expiring.get(each["name"], seconds)
@@ -365,8 +374,9 @@ class Mover:
             await take_back(self.vhost, self._target, self._target, self._progress, KEPT)
 
     def _check_kept(self) -> None:
-        """Raise `MoveError` if a queue has expired despite the renewal, which can happen if this
-        process stalls.
+        """Raise `MoveError` if a queue has expired although the move was keeping it alive.
+
+        That can happen if this process stalls.
         """
         names = {each["name"] for each in self.record.expiring.get("queues", ())}
         for broker, renewal in self._renewals.items():
@@ -425,7 +435,10 @@ class Mover:
         return moved
 
     async def _set_rest_aside(self) -> None:
-        """Set aside the source's remaining messages of each queue that has been partly moved."""
+        """Prepare an undo: empty each partly moved queue at the source into a temporary vhost.
+
+        The older messages from the target can then go back into the queue first.
+        """
         listed = await self._source.api.queues(self.vhost)
         names = [each["name"] for each in listed if is_movable(each)]
         here = await self._source.counts(self.vhost, names)
@@ -448,8 +461,8 @@ class Mover:
             self.vhost, self._source, self._target, self.record.changes, prune=prune
         )
         if not there:
-            # The broker grants access to a vhost's creator, so note that this must be revoked
-            # later.
+            # RabbitMQ gives permissions to the user who creates a vhost. If our user had none at
+            # the source, record that they must be revoked after the move.
             if not known:
                 self.record.granted.add(self._target.api.url)
                 self._records.write(self.record)
@@ -480,7 +493,7 @@ class Mover:
         home = self._source if step == "undone" else self._target
         self._interrupted |= await _run_to_completion(self._open(step))
         if not self._interrupted:
-            # An interrupt ends only this wait, and the clean-up still runs.
+            # If the user interrupts this wait, go on to the clean-up.
             with contextlib.suppress(asyncio.CancelledError):
                 await self._wait_for_consumers(home)
         await _run_to_completion(self._clean_up())
@@ -513,7 +526,8 @@ class Mover:
 
     async def _tidy(self) -> None:
         for broker in (self._source, self._target):
-            # The vhost has been moved, so a failure here is harmless.
+            # The move or its undo is complete, so a failure to remove temporary objects is
+            # harmless.
             with contextlib.suppress(CipherMQError):
                 await remove_exchanges(self.vhost, broker)
                 await remove_aside(broker, self.vhost)

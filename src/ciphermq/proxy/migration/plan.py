@@ -24,13 +24,15 @@ from ciphermq.proxy.migration.examining import examine
 from ciphermq.proxy.migration.management import Json
 
 _RATE = 20_000
-"""The throughput in messages a second that is assumed for estimating the pause. Two nodes and the
-move, sharing four cores, are faster than this.
+"""The throughput, in messages a second, from which the plan estimates how long clients wait.
+
+A real move is faster, even when it shares four cores with both brokers.
 """
 _FEW = 5
 _MIN_EXPIRY = 1.0
-"""The shortest expiry time, in seconds, for which a queue can be kept alive. With less, the queue
-might expire when this process or the network is slow.
+"""The shortest `x-expires` time, in seconds, at which a move can keep an unused queue alive.
+
+With less, the queue might expire when this process or the network is slow.
 """
 
 
@@ -54,7 +56,10 @@ class PlannedQueue(msgspec.Struct, frozen=True, kw_only=True):
     type: str
     messages: int
     fate: str
-    """`moved`, `left behind`, or `ends` for an exclusive queue, which ends with its connection."""
+    """What happens to the queue: `moved`, `left behind` or `ends`.
+
+    `ends` is for an exclusive queue, which the broker deletes when its connection closes.
+    """
 
 
 class MovePlan(msgspec.Struct, kw_only=True):
@@ -74,7 +79,7 @@ class MovePlan(msgspec.Struct, kw_only=True):
     users: list[str]
     """Users that the target lacks. They are copied with their passwords."""
     pause_seconds: int
-    """About how long clients will be held."""
+    """An estimate of the seconds for which clients will have to wait."""
     notes: list[str]
     problems: list[str]
     """Why the move can't be made."""
@@ -117,8 +122,8 @@ async def make_plan(
     the changes that the definitions need.
 
     `changes` holds the changes of an earlier move between the same brokers. `proxied` has the
-    addresses of each client that the vhost has at the proxy. Raises `MoveError` or `TransportError`
-    if a side can't be inspected.
+    addresses of each client that is connected to the vhost through the proxy. Raises `MoveError` or
+    `TransportError` if a side can't be inspected.
     """
     source_version, target_version = await source.identify(), await target.identify()
     if source.identity == target.identity:
@@ -177,8 +182,8 @@ async def make_plan(
             plan.problems.append(f"{text}; use --leave-behind, and bind it again afterwards")
     plan = _without(plan, changes.behind)
     if there is not None:
-        # An earlier move in the opposite direction may have left queues behind at the target. They
-        # still have their messages, and are no obstacle.
+        # An earlier move in the opposite direction may have left queues behind at the target. Those
+        # queues still have their messages, but must not count as a reason to refuse this move.
         kept = changes.inverted().behind
         there.queues = {name: each for name, each in there.queues.items() if name not in kept}
         await _check_target(plan, target, there, difference, options)
@@ -289,8 +294,7 @@ async def _check_source(
 
 
 def _check_expiry(plan: MovePlan, listed: list[Json], options: MoveOptions) -> None:
-    """Add a note or problem for queues that expire too soon to be kept alive while clients are
-    held."""
+    """Add a note or a problem to the plan if a queue expires too quickly to be kept alive."""
     times = {each["name"]: expires_after(each) for each in listed if is_movable(each)}
     brief = [
         name for name, seconds in times.items() if seconds is not None and seconds < _MIN_EXPIRY
@@ -307,7 +311,7 @@ def _check_expiry(plan: MovePlan, listed: list[Json], options: MoveOptions) -> N
 
 
 def _check_fullness(plan: MovePlan, texts: list[str], options: MoveOptions) -> None:
-    """Add a note or problem for each queue that is above its limit."""
+    """Add each non-empty text about an overfull queue to the plan, as a note or a problem."""
     for text in filter(None, texts):
         if options.leave_behind:
             plan.notes.append(f"{text}; messages above the limit stay at {plan.source}")
@@ -340,7 +344,8 @@ async def _check_target(
             f"{_named(_who(clients))}: connected to this vhost at the target already"
         )
     if target.side.user in await target.api.permissions(plan.vhost):
-        # A stream keeps its messages after they are read, so they are no obstacle.
+        # The target's queues must be empty, except for streams, which keep their messages after
+        # they are read.
         names = [str(name) for name, each in there.queues.items() if not is_stream(each)]
         counts = await target.counts(plan.vhost, names)
         if full := {name: count for name, count in counts.items() if count}:

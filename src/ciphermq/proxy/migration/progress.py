@@ -1,4 +1,4 @@
-"""Shows the progress of a move to a user, in a log, and on the proxy's page."""
+"""Shows the progress of a move on a terminal, in a log, and on the proxy's web page."""
 
 from __future__ import annotations
 

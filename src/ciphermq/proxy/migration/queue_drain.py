@@ -1,4 +1,4 @@
-"""Moves a queue's messages: consume, publish with confirms, acknowledge after the confirm.
+"""Moves (drains) a queue's messages: consume, publish, and acknowledge after the target's confirm.
 
 At every moment a message is in the old queue, in the new one, or (published, perhaps not confirmed)
 in both. So no crash loses a message. Messages that were in both queues when a process was killed
@@ -23,7 +23,8 @@ alone, once all earlier ones are confirmed. If the target then closes the channe
 message's size, no other message is unconfirmed. The large message is left at the source, like those
 that a full queue refuses. When the target accepts nothing (its disk is full), the drain waits
 before it consumes anything, because a quorum queue counts redeliveries, and drops a message that
-has too many. Messages that were delivered regardless are set aside at the source.
+has too many. If the move stops while it holds messages from such a queue, it stores them in a
+temporary virtual host at the source.
 """
 
 from __future__ import annotations
@@ -56,18 +57,25 @@ from ciphermq.proxy.migration.moved_queue import (
 _SETTLE: Final = 0.02
 _LOOK_AGAIN: Final = 0.2
 _STUCK: Final = 1.0
-"""Seconds without a confirm after which a target that reports being blocked counts as stuck."""
+"""Seconds without a publisher confirm after which a stopping move gives up on a blocked target."""
 _NO_QUEUE: Final = b"ciphermq.move."
 """A routing key that matches no queue."""
 _LARGE: Final = 1 << 20
 """Messages above this size are sent alone, because a broker may be configured to refuse them."""
 _TOO_LARGE: Final = 406
 _FEW: Final = 5
-"""Prefetch count for messages that their queue may drop after one more redelivery."""
+"""The prefetch count for messages that have already been redelivered.
+
+It is small because a crash requeues all prefetched messages, and a quorum queue drops a message
+that is requeued too often.
+"""
 
 
 MOVE_IN_FLIGHT: Final = 16 * MIB
-"""Bytes in flight per queue. One message may exceed it."""
+"""The most bytes of one queue that are consumed but not yet confirmed by the target.
+
+A single message may exceed this limit.
+"""
 
 
 class QueueDrain:
@@ -104,8 +112,9 @@ class QueueDrain:
         self._consumer = ""
         self._prefetch = 0
         self._fresh = False
-        """Whether a message has arrived that is not a redelivery. No redeliveries follow after
-        that.
+        """Whether a message has arrived that is not a redelivery.
+
+        The queue delivers requeued messages first, so no redeliveries follow such a message.
         """
         self._oversized = False
         """Whether the target has closed the channel because a message was too large."""
@@ -113,7 +122,7 @@ class QueueDrain:
         self._failure: Exception | None = None
         self._question: asyncio.Future[tuple[int, int]] | None = None
         self._urgent = asyncio.Event()
-        """Set when the drain fails, or the target refuses a message."""
+        """Set when moving the queue fails, or when the target refuses a message."""
         self._moved = asyncio.Event()
         self._settling = False
         source.on_message = self._on_message
@@ -171,8 +180,8 @@ class QueueDrain:
                 await self._help.release(name, self._source)
                 self._source.on_message = self._on_message
             await self._take_all(queue)
-        # Cancelling the consumer took a round trip after the last acknowledgement, so the source
-        # has read that acknowledgement.
+        # It is now safe to go on, because the source has read the last acknowledgement: cancelling
+        # the consumer took a round trip after it.
         if queue.wrap != "on":
             await self._target.call(
                 methods.AmqpDeleteExchange(exchange=exchange_for(name)), spec.Exchange.DeleteOk
@@ -183,10 +192,10 @@ class QueueDrain:
 
         A quorum queue delivers requeued messages first, and drops a message that is requeued too
         often. Killing the move would requeue all prefetched messages once more. So prefetch only a
-        few until the redeliveries are through.
+        few messages until all redeliveries have been moved.
         """
-        # When retrying, refused messages stay unacknowledged, so the prefetch count must be
-        # unlimited.
+        # If the target refuses a message for the second time, the message stays unacknowledged at
+        # the source. Such messages could use up the prefetch count, so a retry has no limit (0).
         most = 0 if queue.left else limits.MOVE_PREFETCH
         await self._consume(queue, _FEW if queue.counts_returns else most)
         if queue.counts_returns and not queue.strict:
@@ -263,9 +272,10 @@ class QueueDrain:
     async def _ready(self, name: str) -> int:
         """Return how many messages are ready at the source.
 
-        If the caller is cancelled, the request stays pending and `_stop` deals with it. The answer
-        can't arrive while reading from the source is paused. So this method also clears refused
-        messages while it waits, which resumes reading.
+        The answer can't arrive while reading from the source is paused, and messages that the
+        target has refused can keep it paused. So this method also deals with such messages while it
+        waits. If the caller is cancelled, the request stays pending for `_stop` to finish or
+        cancel.
         """
         self._question = asyncio.ensure_future(self._source.messages(name))
         while self._failure is None and not self._question.done():
@@ -285,7 +295,7 @@ class QueueDrain:
     # --- messages that the target refuses -------------------------------------------------------
 
     def _is_refused(self) -> bool:
-        """Whether refused messages have to be cleared before the drain can continue."""
+        """Return whether the target has refused messages that `_leave` should now deal with."""
         decided = self._confirmed | self._refused
         return self._oversized or (
             bool(self._refused) and all(number in decided for number, _ in self._unconfirmed)
@@ -294,7 +304,8 @@ class QueueDrain:
     async def _leave(self) -> None:
         """Leave the refused messages at the source, and continue with the following messages."""
         if self._help is None or self._open_left is None:
-            # Messages can't be left at the source, so the refusal has already ended the drain.
+            # Without a place at the source for refused messages, the refusal has already ended the
+            # move of this queue.
             return
         name, stays = self._queue.name, self._queue.left
         rest = [each for number, each in self._unconfirmed if number not in self._confirmed]
@@ -319,8 +330,10 @@ class QueueDrain:
     # --- stopping early -------------------------------------------------------------------------
 
     async def _stop(self) -> None:
-        """Stop consuming, and leave each message at exactly one side, as far as the brokers still
-        answer."""
+        """Stop moving the queue early, and acknowledge what the target has confirmed.
+
+        Each message is then at exactly one broker, provided that both brokers still answer.
+        """
         self._settling = True
         self._source.pause()
         await self._settle()
@@ -358,8 +371,10 @@ class QueueDrain:
                 return
 
     async def _set_aside(self, ways: DrainHelpers) -> None:
-        """Set aside messages that were delivered and not confirmed by the target. If they were
-        requeued, that would count as a failed delivery, and the queue might drop them."""
+        """Move delivered messages that the target hasn't confirmed to a temporary vhost.
+
+        If they were requeued, that would count as a failed delivery, and the queue might drop them.
+        """
         if self._source.failure is not None:
             return
         rest = [each for number, each in self._unconfirmed if number not in self._confirmed]
@@ -422,8 +437,9 @@ class QueueDrain:
             self._publish(message)
 
     def _may_use_user_id(self, message: MovedMessage) -> bool:
-        """Return whether our user may publish a message with this user id at the target. If not,
-        end the drain.
+        """Return whether the target lets our user publish a message with this `user_id`.
+
+        If not, stop moving the queue with an error.
         """
         user = None if self._queue.wrap == "on" else message.user_id
         if user is None or self._impersonator or user == self._target.address.user:
@@ -488,7 +504,8 @@ class QueueDrain:
             if not message.tag:
                 continue
             last = message.tag
-            # Earlier messages that were refused again must stay unacknowledged.
+            # In a retry, acknowledge each message singly. A multiple ack would also cover earlier
+            # messages that the target has refused again.
             if self._queue.left:
                 self._source.acknowledge(last, multiple=False)
             self._in_flight -= len(message.frames)

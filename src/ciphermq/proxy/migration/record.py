@@ -25,8 +25,14 @@ from ciphermq.proxy.migration.compatibility import Changes
 from ciphermq.proxy.migration.definitions import Json
 
 Step = Literal["prepared", "draining", "returning", "remapped", "done", "undone"]
-"""`prepared`: no message has been moved. `draining`: messages move from the source to the target.
-`returning`: the move is being undone. `remapped`: the vhost is mapped to the target."""
+"""How far a move has got.
+
+- `prepared`: no message has been moved.
+- `draining`: messages are moving from the source to the target.
+- `returning`: the move is being undone.
+- `remapped`: the proxy maps the vhost to the target, but the vhost is still paused.
+- `done`, `undone`: the vhost is in use again, at the target or at the source.
+"""
 
 IN_PROGRESS: Final = frozenset({"draining", "returning", "remapped"})
 FINISHED: Final = frozenset({"done", "undone"})
@@ -36,7 +42,7 @@ _LONGEST: Final = 250
 
 
 class Side(msgspec.Struct, frozen=True, kw_only=True):
-    """One side of a move: its name in the proxy, and its broker's addresses."""
+    """The source or target of a move: its backend or farm in the proxy, and its addresses."""
 
     kind: Literal["backend", "farm"]
     name: str
@@ -50,7 +56,7 @@ class Side(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MoveRecord(msgspec.Struct, kw_only=True):
-    """A move of one vhost, from `source` to `target`."""
+    """The saved state of a move of one vhost from `source` to `target`."""
 
     version: int = _VERSION
     vhost: str
@@ -63,7 +69,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     """Definitions that are changed for the target, because it refuses the source's."""
 
     left: bool = False
-    """Whether one side has refused messages, which the other side still holds."""
+    """Whether one broker has refused some messages, so that the other broker still holds them."""
 
     held: bool = False
     """Whether the move has paused the vhost in the proxy."""
@@ -105,7 +111,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
 
 
 class MoveRecordStore:
-    """Reads and writes a vhost's record."""
+    """Reads and writes the file that records the progress of a vhost's move."""
 
     def __init__(self, directory: Path, vhost: str) -> None:
         name = quote(vhost, safe="")

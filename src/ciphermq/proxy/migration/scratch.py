@@ -1,4 +1,4 @@
-"""A scratch virtual host, in which a move tries things out."""
+"""A temporary virtual host, in which a move tests what the target broker accepts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NO_QUEUE: Final = _PREFIX.encode()
 async def scratch(broker: MoveEnd, vhost: str, like: Json) -> AsyncIterator[str]:
     """Create a scratch virtual host with the settings of `like`, and delete it afterwards."""
     name = temporary_name(_PREFIX, vhost)
-    # An earlier run that was killed may have left it behind.
+    # An earlier run that was killed may have left the scratch vhost behind, so delete it first.
     await broker.api.ask("DELETE", "vhosts", name)
     await broker.api.make_vhost(name, like)
     try:

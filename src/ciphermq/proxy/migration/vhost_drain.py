@@ -40,7 +40,7 @@ _POLICIES = "effective_policy_definition"
 
 @dataclass
 class _Work:
-    """Queues to drain, with the results so far."""
+    """The queues whose messages are to be moved, with the results so far."""
 
     vhost: str
     source: MoveEnd
@@ -52,7 +52,7 @@ class _Work:
     """The vhost that messages are published to."""
     guard: KeepAliveConsumers = field(default_factory=KeepAliveConsumers)
     live: bool = False
-    """Whether clients consume from the target's queues during the drain."""
+    """Whether clients consume from the target's queues while messages are moved into them."""
     done: list[tuple[Json, Drained]] = field(default_factory=list)
     links: list[AmqpClient] = field(default_factory=list)
     begun: asyncio.Event = field(default_factory=asyncio.Event)
@@ -68,7 +68,7 @@ class _Work:
 
     @property
     def note(self) -> str:
-        """Why the drain may be slow at the moment."""
+        """A note for the progress display if the target is blocking publishers, or else ""."""
         blocked = [link.blocked for link in self.links if link.blocked is not None]
         return f"{self.target} accepts no messages: {blocked[0]}" if blocked else ""
 
@@ -89,7 +89,8 @@ async def drain_vhost(
     published to it.
     """
     guard = guard or KeepAliveConsumers()
-    # Messages that an earlier attempt has set aside come before the others of their queue.
+    # An earlier attempt may have parked messages in a temporary vhost. They are older than the
+    # other messages of their queue, so move them first.
     moved = await take_back(vhost, source, target, progress)
     for _ in range(_SWEEPS):
         queues = [
@@ -122,9 +123,11 @@ async def drain_vhost(
 async def take_back(
     vhost: str, source: MoveEnd, target: MoveEnd, progress: ProgressLines, place: str = ASIDE
 ) -> int:
-    """Move the messages that are set aside at `source` into their queues at `target`, which may be
-    the same broker. Return their number. `place` is `ASIDE`, or `KEPT` for the messages that
-    expiring queues had received before an interruption.
+    """Move messages from a temporary vhost at `source` into their own queues at `target`.
+
+    Return their number. `source` and `target` may be the same broker. `place` is the temporary
+    vhost's prefix: `ASIDE`, or `KEPT` for the messages that expiring queues had received before an
+    interruption.
     """
     moved = 0
     while waiting := await count_temporary(source, place, vhost):
@@ -141,9 +144,11 @@ async def take_back(
 async def take_left(
     vhost: str, source: MoveEnd, target: MoveEnd, progress: ProgressLines, *, live: bool = False
 ) -> int:
-    """Move the refused messages that were left at `source` into their queues at `target`, which may
-    be the same broker. Return their number. Messages that are refused again stay where they are.
-    Pass `live` if clients are using the queues.
+    """Try again to move the messages that were refused and left at `source`.
+
+    They go into their queues at `target`, which may be the same broker. Return how many were moved.
+    Messages that are refused again stay where they are. Pass `live` if clients are using the
+    queues.
     """
     waiting = await count_temporary(source, LEFT, vhost)
     if not waiting:
@@ -266,7 +271,7 @@ def _is_full(error: CipherMQError) -> bool:
 
 
 def _help(work: _Work, more: list[AmqpClient]) -> DrainHelpers:
-    """Build the drain's helpers; extra connections to the target are added to `more`."""
+    """Build the callbacks for a `QueueDrain`. They add new target connections to `more`."""
 
     async def holder() -> AmqpClient:
         more.append(await work.target.link(work.put_into))
@@ -287,7 +292,10 @@ def _help(work: _Work, more: list[AmqpClient]) -> DrainHelpers:
 
 
 def _with_policies(queue: Json, there: Mapping[str, Json]) -> Json:
-    """Merge the policies that both sides report for the queue: one may report them seconds late."""
+    """Return `queue` with the policies that either broker reports for it.
+
+    Both reports are needed, because a broker may report a policy some seconds late.
+    """
     both = [each.get(_POLICIES) or {} for each in (queue, there.get(queue["name"], {}))]
     return queue | {_POLICIES: both[1] | both[0]}
 
@@ -299,10 +307,11 @@ def _as_drained(
     *,
     aside: bool = False,
 ) -> MovedQueue:
-    """Describe a queue for the drain.
+    """Return the settings for moving a queue's messages, given the queue as the API reports it.
 
-    The drain consumes exclusively where it can. That is impossible on a quorum queue, on a queue
-    with a single active consumer, and on an auto-delete queue, which has a keep-alive consumer.
+    The move consumes exclusively where it can. That is impossible on a quorum queue, on a queue
+    with a single active consumer, and on an auto-delete queue, where the move has a second consumer
+    to keep the queue alive.
     """
     single = (queue.get("arguments") or {}).get("x-single-active-consumer")
     alone = queue["type"] == "classic" and not single and not queue["auto_delete"]
@@ -328,8 +337,9 @@ def _from_aside(
     return MovedQueue(
         name,
         wrap="off",
-        # If clients are consuming, don't fetch messages to free capacity: the clients must get them
-        # in order.
+        # The move normally makes room in a full queue by fetching messages and requeuing them
+        # later. Don't do that while clients are consuming, because they must get the messages in
+        # order.
         capacity=None if live else _capacity(queue),
         capacity_bytes=None if live else _capacity(queue, _BYTES),
         quorum_there=_is_quorum(queue),
@@ -339,8 +349,10 @@ def _from_aside(
 
 
 def _capacity(queue: Json, bound: str = "max-length") -> int | None:
-    """Return the queue's length limit if the drain has to free capacity in it. Return None if the
-    queue never refuses publishes, or if it drops requeued messages.
+    """Return the queue's length limit, if the move may fill the queue beyond it, or else None.
+
+    The move does so by fetching messages and requeuing them later. That is unnecessary if the queue
+    never refuses publishes, and impossible if it drops requeued messages.
     """
     return length_limit(queue, bound) if keeps_requeued(queue) else None
 

@@ -1,7 +1,8 @@
 """Acknowledgements on one channel: the client's, and the proxy's own for refused messages.
 
-A delivery can be acknowledged only on its own channel, so the proxy shares that channel with the
-client, who must notice nothing:
+The proxy refuses a delivery that fails verification: it copies the message to another queue, and
+acknowledges the original itself. A delivery can be acknowledged only on its own channel, so the
+proxy shares that channel with the client, who must notice nothing:
 
 - A refused message is acknowledged when its copy is stored. Until then the proxy holds any
   `multiple` acknowledgement from the client that would cover it, and the methods that must stay
@@ -27,7 +28,7 @@ _ENDING: Final = frozenset({frames.TX_COMMIT, frames.TX_ROLLBACK})
 
 
 class ChannelAcks:
-    """Orders what the client and the proxy send to settle one channel's deliveries."""
+    """Orders the acks and rejects that the client and the proxy both send on one channel."""
 
     __slots__ = (
         "_commits", "_dirty", "_held", "_number", "_ready", "_refused", "_to_broker",
@@ -44,14 +45,14 @@ class ChannelAcks:
         self._number = number
         self._to_broker = to_broker
         self._refused: set[int] = set()
-        """Delivery tags of refused messages that the proxy has not settled yet."""
+        """The tags of deliveries that the proxy has withheld, and not yet acked or rejected."""
         self._ready: list[tuple[int, bytes]] = []
-        """The refused messages that can be settled now, as pairs of delivery tag and Ack or Reject
-        frame.
-        """
+        """The proxy's Ack or Reject frames that can be sent now, each with its delivery tag."""
         self._held: deque[bytes] = deque()
-        """The client's methods that are held back, beginning with the first one that would settle a
-        refused message.
+        """The client's methods that are being held back, in order.
+
+        The first of them, such as a `multiple` Ack, would also affect a message that the proxy has
+        withheld from the client and is still copying to another queue.
         """
         self._dirty = False
         """Whether the client has published or acknowledged in the present transaction."""
@@ -64,12 +65,15 @@ class ChannelAcks:
 
     @property
     def idle(self) -> bool:
-        """Whether the client's acknowledgements can bypass `send`."""
+        """Whether the client's acks can be forwarded directly, without calling `send`."""
         return not (self._refused or self._held or self.transacted)
 
     @property
     def holds_transaction_end(self) -> bool:
-        """Whether a Commit or Rollback is held, which a Publish must not overtake."""
+        """Whether the client's Commit or Rollback is being held back.
+
+        A later Publish must then wait too, or it would join the wrong transaction.
+        """
         return any(payload[:4] in _ENDING for payload in self._held)
 
     @property
@@ -83,8 +87,8 @@ class ChannelAcks:
         """Forward the client's Ack, Nack, Reject, Recover, Commit, Rollback or Close, or hold it
         back.
 
-        The client's other frames are never held back, because the client may not read until it has
-        sent them.
+        This class holds back none of the client's other frames, because a client might not read its
+        socket until it has sent them.
         """
         if self._held or (self._refused and self._covers_refused(payload)):
             self._held.append(payload)
@@ -119,13 +123,14 @@ class ChannelAcks:
     # --- the proxy --------------------------------------------------------------------------------
 
     def refuse(self, tag: int) -> None:
-        """Note a delivery that is withheld from the client. The caller settles it later with
-        `settle`.
+        """Record that the delivery `tag` is withheld from the client.
+
+        The caller acks or rejects the delivery later, with `settle`.
         """
         self._refused.add(tag)
 
     def settle(self, tag: int, name: bytes, *, requeue: bool = False) -> None:
-        """Send an Ack or a Reject for a refused delivery, as soon as the channel allows it."""
+        """Send an Ack or Reject (`name`) for a withheld delivery, once the channel allows it."""
         arguments = tag.to_bytes(8, "big") + bytes([requeue])
         self._ready.append((tag, frames.method(self._number, name, arguments)))
         self._flush()

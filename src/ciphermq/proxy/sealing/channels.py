@@ -1,5 +1,8 @@
-"""The state that both directions of a sealed connection share: its channels, and how the proxy
-closes one."""
+"""The channels of a connection whose messages the proxy encrypts and decrypts.
+
+Both directions of the connection share this state. The module also has the code with which the
+proxy closes a channel.
+"""
 
 from __future__ import annotations
 
@@ -22,23 +25,23 @@ _NAMES: Final = {
 }
 
 _CUT: Final = 180
-"""The length in characters to which a reason is truncated if it is too long for AMQP."""
+"""The number of characters to which a Close's reason is cut if it exceeds AMQP's 255 bytes."""
 
 _log = get_logger("proxy.sealing")
 
 
 class ConsumeRequest(NamedTuple):
-    """A client's Consume or Get, with the rule that its deliveries must meet."""
+    """A client's Consume or Get, with the rule by which its deliveries are verified."""
 
     rule: QueueRule | None
-    """The queue's rule, or None if its deliveries are forwarded unchanged."""
+    """The rule for decrypting the queue's messages, or None if the queue has no rule."""
     no_ack: bool
     arguments: bytes = b""
     """The encoded arguments of the Get."""
 
 
 class SealedChannel:
-    """A channel from its Open to its Close."""
+    """The state of one of the client's channels, from its Open to its Close."""
 
     __slots__ = ("acks", "consumers", "consumes", "declared", "declares", "gets", "number")
 
@@ -48,7 +51,7 @@ class SealedChannel:
         self.consumers: dict[bytes, ConsumeRequest] = {}
         """The consumers, by consumer tag."""
         self.gets: deque[ConsumeRequest] = deque()
-        """The unanswered Gets."""
+        """The client's Basic.Get requests that the broker has not answered yet."""
         self.declares: deque[bytes] = deque()
         """The queue names in the Declare methods that the broker has not answered yet."""
         self.declared = SERVER_NAMED
@@ -75,7 +78,10 @@ class Channels:
         broker_frame_max: int,
         channel_max: int,
     ) -> None:
-        """`broker_frame_max` and `channel_max` are the limits of the connection to the broker."""
+        """Start without open channels.
+
+        `broker_frame_max` and `channel_max` are the limits of the connection to the broker.
+        """
         self.rules = rules
         self.to_broker = to_broker
         self.to_client = to_client
@@ -83,13 +89,15 @@ class Channels:
         self.client: FrameStream
         self.broker: FrameStream
         self.own = 0
-        """The number of the channel that the proxy uses itself, or 0 if it has none."""
+        """The number of the channel on which the proxy publishes refused messages, or 0 if none."""
         self.in_use: set[int] = set()
         """The numbers of the client's channels, each from its Open until both sides have closed
         it.
         """
         self.on_change: Callable[[], None]
-        """Called when a channel number becomes free, or when the client wants to open the number
+        """A callback that lets the proxy open or give up a channel of its own.
+
+        It is called when a channel number becomes free, or when the client wants to open the number
         that the proxy is using.
         """
         self._channel_max = channel_max
@@ -111,8 +119,8 @@ class Channels:
         if len(self.in_use) >= self._channel_max:
             return False
         self.own = next(n for n in range(self._channel_max, 0, -1) if n not in self.in_use)
-        # Marking the channel as closing keeps each side's frames on it from reaching the other
-        # side.
+        # Put the proxy's own channel into both `closing` sets. Frames on such a channel are handled
+        # by the proxy, and not forwarded between client and broker.
         self.broker.closing.add(self.own)
         self.client.closing.add(self.own)
         return True
@@ -139,8 +147,9 @@ class Channels:
         self.broker.drop(number)
 
     def close_client(self, number: int, close: bytes) -> None:
-        """Send the client this Close frame. If the proxy is holding back a Close from the client,
-        answer that too.
+        """Send the client the Channel.Close frame `close`, and drop the channel's state.
+
+        If the client has sent its own Close, which the proxy is still holding back, answer it too.
         """
         self.to_client.append(close)
         if self[number].acks.holds_close:
@@ -148,10 +157,10 @@ class Channels:
         self.forget(number)
 
     def refuse(self, number: int, reply: int, text: str, method: bytes = b"\0\0\0\0") -> None:
-        """Close a channel on both sides.
+        """Close a channel towards both the client and the broker, because of an error.
 
         The client is told the reason and the `method` at fault. The broker is told neither, because
-        the reason can quote sealed content.
+        the reason can quote decrypted content.
         """
         _log.warning("a channel was closed", vhost=self.rules.vhost, reply=reply, reason=text)
         said = f"{_NAMES[reply]} - {text}"

@@ -1,8 +1,8 @@
-"""One AMQP connection whose messages are sealed on the way to the broker, and opened on the way
-back.
+"""One AMQP connection whose messages are encrypted for the broker, and decrypted for the client.
 
-This module does no I/O. Some steps must wait for key records or a hardware token. The caller then
-runs that direction's `work` in a thread, and calls `resume_client` or `resume_broker`.
+This module does no I/O. Some steps must wait for key records or a hardware token. The stream from
+the client or the broker then offers a blocking function in its attribute `work`. The caller runs
+that function in a thread, and afterwards calls `resume_client` or `resume_broker`.
 """
 
 from __future__ import annotations
@@ -23,9 +23,11 @@ class SealedConnection:
     def __init__(
         self, rules: VhostRules, frame_max: int, channel_max: int, broker_frame_max: int = 0
     ) -> None:
-        """`frame_max` is the limit that the client has agreed to. `channel_max` is the broker's
-        limit on this connection. `broker_frame_max` is the broker's frame size, if that is lower
-        than the client's.
+        """Create the state of a connection that has just been opened.
+
+        `frame_max` is the limit that the client has agreed to. `channel_max` is the broker's limit
+        on this connection. `broker_frame_max` is the broker's frame size, if that is lower than the
+        client's.
         """
         self.to_broker: list[bytes] = []
         self.to_client: list[bytes] = []
@@ -38,8 +40,9 @@ class SealedConnection:
 
     @property
     def fault(self) -> AmqpFault | None:
-        """The framing error in either direction, if any. The caller then sends the frames that are
-        ready, and ends the session.
+        """The framing error in either direction, or None.
+
+        If there is one, the caller must send the frames that are ready, and end the session.
         """
         return self.broker.fault or self.client.fault
 
@@ -53,11 +56,17 @@ class SealedConnection:
         self._resume_waiting_client()
 
     def resume_client(self, error: CipherMQError | None = None) -> None:
-        """Continue after the client direction's `work` has finished, or failed with `error`."""
+        """Continue with the client's frames after the blocking `client.work` has run.
+
+        `error` is the exception that it raised, if any.
+        """
         self.client.resume(error)
 
     def resume_broker(self, error: CipherMQError | None = None) -> None:
-        """Continue after the broker direction's `work` has finished, or failed with `error`."""
+        """Continue with the broker's frames after the blocking `broker.work` has run.
+
+        `error` is the exception that it raised, if any.
+        """
         self.broker.resume(error)
         self._resume_waiting_client()
 

@@ -1,6 +1,6 @@
 """Handles the frames from the broker, and opens the messages that it delivers.
 
-The broker is the adversary. So the rule that a delivery must meet depends on the queue that the
+The broker is not trusted. So the rule by which a delivery is verified depends on the queue that the
 client asked for, never on what the broker reports. A delivery that the client did not ask for
 closes the channel.
 """
@@ -33,14 +33,16 @@ _log = get_logger("proxy.sealing")
 
 
 class _Delivery(MessageFrames):
-    """A message with its Deliver, GetOk or Return."""
+    """A message from the broker, with the Deliver, GetOk or Return method that announced it."""
 
     __slots__ = ("consumer", "method", "route", "route_at")
 
     def __init__(
         self, payload: bytes, route_at: int, consumer: ConsumeRequest | None = None
     ) -> None:
-        """`route_at` is the offset of the exchange in `payload`. `consumer` is None for a
+        """Begin a message whose method has this `payload`.
+
+        `route_at` is the offset of the exchange's name in `payload`. `consumer` is None for a
         Return.
         """
         self.payload = payload
@@ -51,7 +53,7 @@ class _Delivery(MessageFrames):
         self.route_at = route_at
         end = route_at + 1 + payload[route_at]
         self.route = payload[route_at : end + 1 + payload[end]]
-        """The exchange and routing key that the broker reports: see `amqp_format.route`."""
+        """The exchange and routing key that the broker reports, as two AMQP short strings."""
 
     @property
     def tag(self) -> bytes:
@@ -60,14 +62,16 @@ class _Delivery(MessageFrames):
 
 
 class BrokerStream(FrameStream):
-    """The frames from the broker."""
+    """Handles the frames that the broker sends, and decrypts the messages among them."""
 
     def __init__(self, channels: Channels, frame_max: int) -> None:
         """`frame_max` is the frame size that the client has agreed to."""
         super().__init__(channels.to_client)
         self.work: Callable[[], object] | None = None
-        """Blocking work that the last message needs. The caller runs it in a thread, then calls
-        `resume`."""
+        """A blocking function that must run before the waiting message can be decrypted.
+
+        The caller runs it in a thread, and then calls `resume`. None if nothing is waiting.
+        """
         self._channels = channels
         self._frame_max = frame_max
         self._refused = RefusedMessages(channels)
@@ -87,8 +91,10 @@ class BrokerStream(FrameStream):
         }
 
     def resume(self, error: CipherMQError | None = None) -> None:
-        """Open the waiting message, and handle the frames after it. `error` is what `work`
-        raised."""
+        """Decrypt the message that waited for the blocking `work`, and go on with later frames.
+
+        `error` is the exception that `work` raised, if any.
+        """
         self.work, self.waits = None, False
         waiting, self._waiting = self._waiting, None
         if waiting is not None and waiting[0].open:
@@ -100,7 +106,7 @@ class BrokerStream(FrameStream):
     # --- methods ----------------------------------------------------------------------------------
 
     def check_method(self, number: int, payload: bytes) -> None:
-        """See `FrameStream.check_method`."""
+        """Raise `AmqpFault` unless `payload` is exactly one method that a broker may send."""
         broker_methods.check(number, payload)
 
     def _declared(self, number: int, payload: bytes) -> bytes | None:
@@ -109,8 +115,9 @@ class BrokerStream(FrameStream):
         if not channel.declares:
             return self._distrust(number, "the broker has answered no Declare")
         asked = channel.declares.popleft()
-        # The application will consume from this name or use it as its reply address. So the broker
-        # must not substitute another queue's name.
+        # The application will consume from the queue that DeclareOk names, or use it as its reply
+        # address. So refuse any name but the requested one, or a generated one if none was
+        # requested.
         if name != asked and (asked or not name.startswith(SERVER_NAMED)):
             return self._distrust(number, "the broker has declared another queue")
         if not asked and not channel.declares:
@@ -167,7 +174,7 @@ class BrokerStream(FrameStream):
     # --- messages ---------------------------------------------------------------------------------
 
     def on_message(self, number: int, message: MessageFrames) -> None:
-        """See `FrameStream.on_message`."""
+        """Forward a complete message to the client, and decrypt it if its queue has a rule."""
         assert isinstance(message, _Delivery)  # noqa: S101 - `messages` holds no others
         rule = None if message.consumer is None else message.consumer.rule
         if rule is not None:
@@ -183,13 +190,16 @@ class BrokerStream(FrameStream):
             self._distrust(number, str(error))
 
     def on_bad_frame(self, number: int, reason: str) -> None:
-        """See `FrameStream.on_bad_frame`."""
+        """Close the channel on which the broker has sent invalid data."""
         self._distrust(number, f"the broker has sent invalid data: {reason}")
 
     def _open(
         self, number: int, message: _Delivery, rule: QueueRule, error: CipherMQError | None = None
     ) -> None:
-        """Open a message and forward it. `error` is what `work` raised."""
+        """Decrypt a message and forward it, or deal with the reason why it can't be decrypted.
+
+        `error` is the exception from the blocking `work` for this message, if that failed.
+        """
         try:
             if error is not None:
                 raise error
@@ -202,16 +212,18 @@ class BrokerStream(FrameStream):
         except BatchError as refusal:
             self._put_aside(number, message, rule, refusal)
         except CipherMQError as fault:
-            # The fault is in this machine, not in the message. Close the channel, which requeues
-            # the message.
+            # The fault is in this machine, not in the message. Close the channel, so that the
+            # broker requeues the message.
             rule.blocked = message.body
             _log.error("a consumer was stopped", queue=rule.queue, reason=str(fault))
             text = f"the messages of this queue can't be opened now: {fault}"
             self._channels.refuse(number, PRECONDITION_FAILED, text)
 
     def _opened(self, number: int, message: _Delivery, rule: QueueRule) -> OpenedEncoded | None:
-        """Return the opened message, or None if `work` must run first. Raises as `AmqpOpener.open`
-        does."""
+        """Return the decrypted message, or None if its key must first be verified in a thread.
+
+        In that case `work` is set to the function to run. Raises the errors of `AmqpOpener.open`.
+        """
         opener, body = rule.opener, message.body
         if not amqp_format.is_sealed(body):
             properties = opener.take_plain(message.properties)
@@ -251,8 +263,9 @@ class BrokerStream(FrameStream):
     def _emit(self, number: int, message: _Delivery, opened: OpenedEncoded) -> None:
         payload = message.payload
         if opened.route != message.route:
-            # Report the sealed exchange and routing key: an application may use them to decide what
-            # to do, or where to publish next.
+            # The broker reports another exchange or routing key than the sender sealed. Give the
+            # client the sealed values, because it may use them to decide what to do, or where to
+            # publish next.
             end = message.route_at + len(message.route)
             payload = b"".join((payload[: message.route_at], opened.route, payload[end:]))
         frames.add_message(
@@ -260,8 +273,9 @@ class BrokerStream(FrameStream):
         )
 
     def _pass(self, number: int, message: _Delivery) -> None:
-        """Forward a message from a queue without a rule. If the message is sealed, close the
-        channel.
+        """Forward a message from a queue that has no rule for decrypting.
+
+        If the message is encrypted all the same, close the channel instead.
         """
         if amqp_format.is_sealed(message.body):
             text = (
@@ -289,8 +303,9 @@ class BrokerStream(FrameStream):
             elif amqp_format.is_sealed(message.body):
                 plain = None
         if plain is None or plain.route != message.route:
-            # The application might publish a returned message again, and the proxy would then seal
-            # content that the broker has invented.
+            # This proxy can't confirm that it published the returned message. Don't forward it,
+            # because the application might publish it again, and the proxy would then seal content
+            # that the broker has invented.
             self._distrust(number, "the broker has returned a message that was not published here")
             return
         frames.add_message(
@@ -310,8 +325,8 @@ class BrokerStream(FrameStream):
         if tag:
             channel.acks.refuse(tag)
         if rule.refused_queue is not None:
-            # Add only the error's code, because its text can quote sealed content, such as the
-            # rule's name.
+            # RabbitMQ can read the reason in the copy's headers. So add only the error's code,
+            # because its text can quote sealed content, such as the rule's name.
             most = self._channels.broker_frame_max - frames.HEADER_FRAME
             properties = property_list.with_reason(
                 message.properties, refusal.code, rule.queue, most
@@ -320,8 +335,9 @@ class BrokerStream(FrameStream):
         elif tag:
             channel.acks.settle(tag, frames.REJECT)
         if message.method == frames.GET_OK and channel.open:
-            # The client waits for the answer to its Get: ask for the next message. If other Gets
-            # are in flight, their answers would be reordered, so answer GetEmpty instead.
+            # The refused message was the answer to a Get, for which the client is still waiting. So
+            # ask the broker for the next message. But if other Gets are in flight, that would
+            # reorder their answers, so answer GetEmpty instead.
             if channel.gets:
                 self._out.append(frames.method(number, frames.GET_EMPTY, b"\0"))
             else:
@@ -341,7 +357,7 @@ class BrokerStream(FrameStream):
         return None
 
     def on_closing(self, number: int, kind: int, payload: bytes) -> None:
-        """See `FrameStream.on_closing`."""
+        """Handle a broker's frame on the proxy's own channel, or on one that the proxy closed."""
         if number == self._channels.own:
             self._refused.receive(kind, payload)
         elif kind == METHOD and payload[:4] == frames.CHANNEL_CLOSE_OK:

@@ -64,7 +64,8 @@ class SealedDemo:
         self._identities = {}
         for name in ("shop", "worker"):
             path = self._identities[name] = made.identity(name)
-            # An identity must name a CipherMQ broker, but the demo never uses it.
+            # An identity must have a CipherMQ broker's URL, but the demo never connects to that
+            # URL.
             url = "cmq://localhost"
             enrol.create(path, name=name, url=url, authority=authority, now_ms=now_ms())
             export_records(Identity.load(path), self._keys)
@@ -73,10 +74,11 @@ class SealedDemo:
         """The process ids of the proxies and their workers, in the order of their starts."""
 
     def proxy(self, name: str) -> str:
-        """Start the proxy for the side `name`, and return the broker URL for its application."""
+        """Start the proxy for "shop" or "worker", and return the AMQP URL at which it listens."""
         port, control = free_port(), self._directory / f"{name}.control"
         config = control.with_suffix(".toml")
-        # Both sides publish: one sends tasks, the other results. Each can open all messages.
+        # Both sides publish: the shop sends tasks, and the worker sends results. So both get the
+        # same rules, and each can open all messages.
         config.write_text(
             f"""\
 default = {{ backend = "rabbitmq" }}

@@ -1,7 +1,7 @@
-"""A session's connection to its broker, with sealing and opening in between.
+"""A session's connection to its broker, which encrypts and decrypts the messages on it.
 
-The tunnel writes the client's bytes to this endpoint, and reads the bytes for the client from it.
-The tunnel sees the same frames as it would without sealing.
+The session's `Tunnel` writes the client's bytes to this endpoint, and reads the bytes for the
+client from it. So the tunnel sees only plaintext, as it would without encryption.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from ciphermq.proxy.sealing.connection import SealedConnection
 from ciphermq.proxy.session.endpoint import VIEW, WAITING, Endpoint
 
 OPENING: Final = 16
-"""Reason to pause reading: the last message can't be opened yet."""
+"""A reason for `pause_reading`: the last delivery waits until its key has been verified."""
 
 _PART: Final = 256 * KIB
-"""Bytes handled at a time, in about a millisecond."""
+"""The most bytes that are encrypted or decrypted in one step, which takes about a millisecond."""
 
 _log = get_logger("proxy.sealing")
 
@@ -34,7 +34,10 @@ class SealingEndpoint(Endpoint):
     def __init__(
         self, broker: Endpoint, sealed: SealedConnection, loop: asyncio.AbstractEventLoop
     ) -> None:
-        """`broker` must have no unsent bytes, and must not be used afterwards."""
+        """Take over the socket of `broker`, which must have no unsent bytes.
+
+        The caller must not use `broker` afterwards.
+        """
         broker.pause_reading(WAITING)
         super().__init__(broker.sock, loop)
         self.tls = broker.tls
@@ -42,12 +45,12 @@ class SealingEndpoint(Endpoint):
         self._opened = bytearray()
         """Decrypted frames for the client, which `receive` has not returned yet."""
         self._held = False
-        """Whether `_sealed` is holding back the client's frames."""
+        """Whether the client's frames are waiting inside `_sealed`, for example for a new key."""
         self._client_task: asyncio.Task[None] | None = None
         self._broker_task: asyncio.Task[None] | None = None
 
     def is_plain(self) -> bool:
-        """See `Endpoint.is_plain`."""
+        """Return False, because this endpoint changes the bytes that pass through it."""
         return False
 
     # --- what the client gets ---------------------------------------------------------------------
@@ -60,8 +63,11 @@ class SealingEndpoint(Endpoint):
         return ready
 
     def receive(self, most: int = limits.PROXY_BUFFER) -> int | None:
-        """See `Endpoint.receive`. Raises `AmqpFault` after the last frame before a framing
-        error."""
+        """Read from the broker, and put the decrypted frames into the shared read buffer.
+
+        The result is as for `Endpoint.receive`. After a framing error, this returns the valid
+        frames before it, and then raises `AmqpFault`.
+        """
         if not self._opened:
             if (fault := self._sealed.fault) is not None:
                 raise fault
@@ -96,11 +102,11 @@ class SealingEndpoint(Endpoint):
 
     @property
     def unsent(self) -> int:
-        """See `Endpoint.unsent`."""
+        """The number of unsent bytes, plus 1 if the client's frames are waiting to be processed."""
         return len(self._unsent) + self._sealed.client.waits
 
     def write(self, data: bytes | bytearray | memoryview) -> bool:
-        """See `Endpoint.write`."""
+        """Encrypt the messages in the client's `data`, and send it. Return whether all was sent."""
         if self.closed:
             return True
         for at in range(0, len(data), _PART):
@@ -109,7 +115,7 @@ class SealingEndpoint(Endpoint):
         return not self._unsent and not self._sealed.client.waits
 
     def on_drained(self, callback: Callable[[], None]) -> None:
-        """See `Endpoint.on_drained`."""
+        """Call `callback` once no frame of the client is waiting to be processed or sent."""
         if self._sealed.client.waits:
             self._on_drained = callback
         else:
@@ -122,8 +128,11 @@ class SealingEndpoint(Endpoint):
     # --- both -------------------------------------------------------------------------------------
 
     def _pass_on(self) -> bool:
-        """Send what is ready, and start any blocking work. Return whether the broker accepted
-        everything."""
+        """Send the frames that are ready for the broker, and buffer those for the client.
+
+        Also start any blocking work, such as fetching a key, in a thread. Return whether everything
+        from the client has been sent.
+        """
         sealed, sent = self._sealed, True
         if sealed.to_client:
             self._opened += b"".join(sealed.to_client)

@@ -1,9 +1,9 @@
 """A fast path for messages that resemble the previous one, as nearly all do under load.
 
-`ClientStream` and `BrokerStream` parse a message fully. One of these classes then compares the
-following messages with it, whole frames at a time, and seals or opens them in one loop. It stops at
-the first message that differs in anything but its content, or that it can't open. That message
-takes the normal path, which reports every fault precisely.
+`ClientStream` and `BrokerStream` parse a message fully. One of this module's classes then compares
+the following messages with that message, whole frames at a time, and seals or opens them in one
+loop. The loop stops at the first message that differs in anything but its content, or that it can't
+open. That message takes the normal path, which reports every fault precisely.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ _NONCE: Final = 12
 _LEAST_SEALED: Final = _NONCE + 16
 """The size of the nonce and the authentication tag together."""
 _NUMBER: Final = 16
-"""The number of hexadecimal digits in a message's number, which ends its id."""
+"""The length of a message's sequence number in hexadecimal digits. It ends the message's id."""
 
 
 class PublishFastPath:
     """Seals messages that are published on one channel with the same exchange and routing key."""
 
     def __init__(self, channels: Channels, number: int, payload: bytes, sealer: AmqpSealer) -> None:
-        """`payload` is the payload of the Publish method."""
+        """Prepare for messages on channel `number` whose Publish method has this `payload`."""
         self.start = frames.method(number, payload[:4], payload[4:])
         self._channels = channels
         self._number = number
@@ -54,10 +54,13 @@ class PublishFastPath:
         self._properties: bytes | None = None
         """The last message's properties, as published."""
         self._outer = b""
-        """The part of those properties that RabbitMQ gets."""
+        """The part of the last message's properties that is sent to RabbitMQ unencrypted."""
 
     def run(self, data: bytes, at: int, size: int, out: list[bytes]) -> int:
-        """See `FastPath.run`."""
+        """Encrypt the matching messages from offset `at` on, and append their frames to `out`.
+
+        Return the offset of the first frame that must take the normal path.
+        """
         start, number, sealer = self.start, self._number, self._sealer
         stream, frame_max = self._channels.client, self._channels.broker_frame_max
         if number in stream.closing or number in stream.messages:
@@ -101,8 +104,10 @@ class PublishFastPath:
 
 
 class DeliveryFastPath:
-    """Opens messages for one consumer under one data key, with the same exchange, routing key and
-    outer properties."""
+    """Decrypts a run of similar deliveries to one consumer.
+
+    They must have the same encryption key, exchange, routing key and unencrypted properties.
+    """
 
     def __init__(
         self,
@@ -117,9 +122,12 @@ class DeliveryFastPath:
         properties: bytes,
         frame_max: int,
     ) -> None:
-        """`payload` is the payload of the Deliver method, with the route at `route_at`.
-        `properties` are those that RabbitMQ reports. `head` is the prefix that all messages under
-        this data key share."""
+        """Prepare for deliveries like the one that the normal path has just decrypted.
+
+        `payload` is the payload of its Deliver method, in which the exchange begins at `route_at`.
+        `properties` are those that RabbitMQ reports. `head` is the prefix that the bodies of all
+        messages under the key `known` share.
+        """
         self._channels = channels
         self._number = number
         self._consumer = consumer
@@ -139,17 +147,26 @@ class DeliveryFastPath:
         self._behind_size = header[_BEFORE_PROPERTIES:] + bytes([BODY]) + number.to_bytes(2, "big")
         self._size = -1
         self._fixed = b""
-        """The bytes from the route up to the nonce, for messages of `_size` bytes."""
+        """The bytes that every matching delivery with a body of `_size` bytes has in common.
+
+        They reach from the exchange's name in the Deliver frame up to the nonce in the body.
+        """
         self._sealed = b""
-        """The sealed route and properties of the last message."""
+        """The exchange, routing key and properties that were decrypted from the last message."""
         self._before_number = self._behind_number = b""
-        """The properties for the application, split around the message number that ends the id."""
+        """The encoded properties for the application, before and after the message's number.
+
+        That number ends the header ``x-ciphermq-id``, and is all that differs between messages.
+        """
         self._content = -1
-        """The content size for which `_front` and `_middle` were built."""
+        """The body size for which the cached frame bytes `_front` and `_middle` were built."""
         self._front = self._middle = b""
 
     def run(self, data: bytes, at: int, size: int, out: list[bytes]) -> int:
-        """See `FastPath.run`."""
+        """Decrypt the matching deliveries from offset `at` on, and append their frames to `out`.
+
+        Return the offset of the first frame that must take the normal path.
+        """
         if not self._holds():
             return at
         start, known = self.start, self._known
@@ -186,7 +203,7 @@ class DeliveryFastPath:
         return at
 
     def _holds(self) -> bool:
-        """Whether the normal path would still use this consumer, rule and data key."""
+        """Return whether the channel, the consumer and the decryption key are all still valid."""
         number, stream = self._number, self._channels.broker
         if number in stream.closing or number in stream.messages or number not in self._channels:
             return False
@@ -213,8 +230,10 @@ class DeliveryFastPath:
         return data.startswith(self._fixed, at)
 
     def _learn(self, plain: bytes) -> bool:
-        """Cache the properties of a decrypted message. Return False if it needs the normal path,
-        for example because its sealed route is not the reported one.
+        """Build and cache the client's properties for the decrypted message `plain`.
+
+        Return False if the message needs the normal path, for example because its sealed exchange
+        or routing key is not the reported one.
         """
         at = 8 + len(self._route)
         end = at + 4 + int.from_bytes(plain[at : at + 4], "big")
@@ -234,7 +253,10 @@ class DeliveryFastPath:
         return True
 
     def _make_frames(self, size: int) -> bool:
-        """Build the bytes before and after the message number, for `size` bytes of content."""
+        """Cache the output frames for a body of `size` bytes, except for the id's number and body.
+
+        Return False if the body is empty or doesn't fit one frame.
+        """
         if not 0 < size <= self._frame_max - 8:
             return False
         properties = b"".join((self._before_number, b"0" * _NUMBER, self._behind_number))

@@ -1,5 +1,4 @@
-"""Reads and writes the frames that a sealing session looks at: methods of channels, and
-messages."""
+"""Reads and writes the channel methods and message frames that an encrypting session handles."""
 
 from __future__ import annotations
 
@@ -47,11 +46,14 @@ _END: Final = b"\xce"
 HEADER_FRAME: Final = 20
 """Bytes of a header frame besides the properties."""
 HEADER_RESERVE: Final = 4096
-"""Bytes reserved for headers that are added later. All properties must fit one frame."""
+"""The bytes that a published message's properties must leave free in their frame.
+
+RabbitMQ and the receiving proxy add headers later, and all properties must fit one frame.
+"""
 
 
 def method(channel: int, name: bytes, arguments: bytes = b"") -> bytes:
-    """Return a method frame. `name` is one of the constants above."""
+    """Return a method frame. `name` is the class and method number, such as `CHANNEL_OPEN`."""
     return b"".join((_HEAD.pack(METHOD, channel, len(arguments) + 4), name, arguments, _END))
 
 

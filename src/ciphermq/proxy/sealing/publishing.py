@@ -31,7 +31,10 @@ class _Publish(MessageFrames):
     __slots__ = ("sealer",)
 
     def __init__(self, payload: bytes, sealer: AmqpSealer | None) -> None:
-        """Without a `sealer`, the message is sent as it is."""
+        """Begin a message whose Publish method has this `payload`.
+
+        Without a `sealer`, the message is sent unencrypted.
+        """
         self.payload = payload
         self.held = 0
         self.missing = -1
@@ -39,18 +42,20 @@ class _Publish(MessageFrames):
 
 
 class ClientStream(FrameStream):
-    """The frames from the client."""
+    """Handles the frames that the client sends, and encrypts the messages among them."""
 
     def __init__(self, channels: Channels) -> None:
         super().__init__(channels.to_broker)
         self.work: Callable[[], object] | None = None
-        """Blocking work that the next frame needs. The caller runs it in a thread, then calls
-        `resume`."""
+        """A blocking function that must run before the next frame can be handled, or None.
+
+        The caller runs it in a thread, and then calls `resume`.
+        """
         self._channels = channels
         self._error: CipherMQError | None = None
-        """The exception that `work` raised, saved for the waiting frame."""
+        """The exception from the blocking `work`, kept until the frame that waited is handled."""
         self._waiting: tuple[SealedChannel, _Publish] | None = None
-        """A message that waits for a data key."""
+        """A published message and its channel, while the message waits for an encryption key."""
         self.methods = {
             frames.CHANNEL_OPEN: self._open,
             frames.CHANNEL_CLOSE: self._in_order,
@@ -70,8 +75,10 @@ class ClientStream(FrameStream):
         }
 
     def resume(self, error: CipherMQError | None = None) -> None:
-        """Handle the waiting frame or message, and those after it. `error` is what `work`
-        raised."""
+        """Handle the frame or message that was waiting, and go on with later frames.
+
+        `error` is the exception that the blocking `work` raised, if any.
+        """
         self.work, self.waits = None, False
         waiting, self._waiting = self._waiting, None
         if waiting is None:
@@ -106,7 +113,7 @@ class ClientStream(FrameStream):
         return b""
 
     def on_message(self, number: int, message: MessageFrames) -> None:
-        """See `FrameStream.on_message`."""
+        """Forward a complete published message, and encrypt it first if its rule says so."""
         assert isinstance(message, _Publish)  # noqa: S101 - `messages` holds no others
         channels, payload, sealer = self._channels, message.payload, message.sealer
         channel, properties, body = channels[number], message.properties, message.body
@@ -132,7 +139,7 @@ class ClientStream(FrameStream):
             )
 
     def on_bad_frame(self, number: int, reason: str) -> None:
-        """See `FrameStream.on_bad_frame`."""
+        """Close the channel on which the client has sent a frame that can't be processed."""
         text = f"nothing was sent, since it can't be sealed: {reason}"
         self._channels.refuse(number, PRECONDITION_FAILED, text, frames.PUBLISH)
 
@@ -155,9 +162,9 @@ class ClientStream(FrameStream):
             return b""
         new = None
         if not tag:
-            # Choose the consumer tag here. If the broker chose it, it could name another queue's
-            # consumer. The tag is random, because clients reuse their former tags after a
-            # reconnect.
+            # The client has left the consumer tag to the broker, but a hostile broker could answer
+            # with the tag of another queue's consumer. So choose the tag here. It is random,
+            # because clients reuse their former tags after a reconnect.
             tag = b"ciphermq-" + secrets.token_urlsafe(16).encode()
             new = b"".join((payload[4:tag_at], bytes([len(tag)]), tag, payload[at:]))
         if not payload[at] & _CONSUME_NO_WAIT:
@@ -188,9 +195,10 @@ class ClientStream(FrameStream):
         return rule is None or self._can_open(channel, rule, method), rule
 
     def _can_open(self, channel: SealedChannel, rule: QueueRule, method: bytes) -> bool:
-        """Return whether this machine can open the queue's messages, and close the channel if it
-        can't. Otherwise each delivery would be requeued until RabbitMQ's delivery limit drops the
-        message.
+        """Return whether this machine can decrypt the queue's messages. If not, close the channel.
+
+        If the client consumed regardless, each delivery would be requeued until RabbitMQ's delivery
+        limit drops the message.
         """
         error, self._error = self._error, None
         if error is not None:
@@ -229,10 +237,11 @@ class ClientStream(FrameStream):
         return b""
 
     def on_closing(self, number: int, kind: int, payload: bytes) -> None:
-        """See `FrameStream.on_closing`."""
+        """Handle a client's frame on the proxy's own channel, or on one that the proxy closed."""
         channels, method = self._channels, payload[:4] if kind == METHOD else b""
         if number == channels.own:
-            # The proxy is using this number, and must close its own channel first.
+            # The proxy is using this channel number itself. If the client wants to open it, the
+            # client must wait until the proxy has closed its channel.
             if method == frames.CHANNEL_OPEN:
                 channels.in_use.add(number)
                 channels.on_change()

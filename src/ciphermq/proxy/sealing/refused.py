@@ -1,11 +1,12 @@
-"""Puts refused messages into other queues, on a channel of the proxy's own.
+"""Moves deliveries that fail verification (refused messages) into separate queues.
 
 A refused message is acknowledged in its queue only when the broker has confirmed the copy. The copy
 is `mandatory`, because RabbitMQ also confirms a message that no queue takes. Only one copy is in
 flight at a time, so that each answer can be matched to its copy.
 
-The channel has the highest number that the client doesn't use. When the client opens that number,
-the proxy closes its channel first and takes another one.
+The proxy publishes the copies on a channel of its own, which has the highest number that the client
+doesn't use. When the client opens that number, the proxy closes its channel first and takes another
+one.
 """
 
 from __future__ import annotations
@@ -28,8 +29,10 @@ _QUORUM: Final = b"\0\0\0\x18\x0cx-queue-typeS\0\0\0\x06quorum"
 _MANDATORY: Final = b"\x01"
 
 MOST_WAITING: Final = 2**19
-"""Maximum refused messages that wait on one connection. Each takes about 300 bytes besides its
-content. Only a consumer without a prefetch limit can have so many.
+"""The most refused messages on one connection that may wait to be copied to another queue.
+
+Each takes about 300 bytes besides its content. Only a consumer without a prefetch limit can have so
+many.
 """
 
 _log = get_logger("proxy.sealing")
@@ -40,8 +43,10 @@ class _Copy(NamedTuple):
     tag: int
     """The delivery tag, or 0 if the delivery needs no acknowledgement."""
     queue: str
-    """The queue for the copy. It is empty if there was no memory to keep the message, which is then
-    requeued when its turn comes.
+    """The name of the queue to which the message is copied.
+
+    It is empty if too much memory was in use to keep the message. The delivery is then requeued
+    when its turn comes.
     """
     properties: bytes = b""
     body: bytes = b""
@@ -52,7 +57,7 @@ class _Copy(NamedTuple):
 
 
 class RefusedMessages:
-    """The refused messages of one connection."""
+    """Copies one connection's refused deliveries to other queues, one at a time."""
 
     def __init__(self, channels: Channels) -> None:
         self._channels = channels
@@ -60,10 +65,10 @@ class RefusedMessages:
         self._waiting: deque[_Copy] = deque()
         self._current: _Copy | None = None
         self._bytes = 0
-        """The size of the messages that are not stored yet."""
+        """The total size of the refused messages whose copies the broker has not confirmed yet."""
         self._returned = False
         self._declared = False
-        """Whether the current copy's queue was missing, and has been declared."""
+        """Whether the proxy has had to declare the queue for the message that it is copying now."""
         self._closing = False
         """Whether the proxy has closed its channel, and waits for the answer."""
 
@@ -115,7 +120,7 @@ class RefusedMessages:
         self._publish(copy)
 
     def receive(self, kind: int, payload: bytes) -> None:
-        """Handle a frame of the proxy's channel."""
+        """Handle a frame that the broker has sent on the channel that the proxy uses for copies."""
         copy, method = self._current, payload[:4]
         if kind != METHOD:
             return

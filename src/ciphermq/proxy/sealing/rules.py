@@ -1,5 +1,8 @@
-"""The rules of one virtual host, as sessions use them: who can open what is published where, and
-what the consumers of a queue accept."""
+"""Applies one virtual host's encryption rules to publishes and to consumers.
+
+A publish rule says who can decrypt the messages sent to an exchange and routing key. A consume rule
+says which messages the consumers of a queue accept.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ _log = get_logger("proxy.sealing")
 
 
 class QueueRule:
-    """One queue's rule."""
+    """A consume rule as applied to one queue: it decrypts and counts that queue's messages."""
 
     def __init__(
         self, rule: ConsumeRule, queue: str, directory: Directory, *, strict: bool
@@ -52,11 +55,16 @@ class QueueRule:
         stem = queue.encode()[: limits.MAX_PROXY_NAME - len(_REFUSED)].decode(errors="ignore")
         refused = rule.refused or stem + _REFUSED
         self.refused_queue = None if refused.startswith(_RESERVED) else refused
-        """The queue for refused messages. None if its name would be reserved: the messages are then
-        rejected, since a queue that RabbitMQ has named ends with its consumer.
+        """The queue to which messages that fail verification are moved, or None to reject them.
+
+        It is None if the name would begin with "amq.", which no client may declare. That happens
+        for a queue that RabbitMQ has named, and such a queue ends with its consumer anyway.
         """
         self.blocked: bytes | None = None
-        """A message that could not be verified because of a local fault; see `try_again`."""
+        """The body of a message that a fault of this machine kept from being verified, or None.
+
+        New consumers of the queue are refused until `try_again` gets past that message.
+        """
         self.opened = 0
         self.plain = 0
         self.refused: Counter[str] = Counter()
@@ -83,20 +91,22 @@ class QueueRule:
         this machine still can't verify it.
         """
         if (body := self.blocked) is not None:
-            # The message itself is at fault, and will be moved to the refused queue.
+            # A `BatchError` means that this machine works again and the message itself is at fault.
+            # It will be moved to the queue for refused messages when it is redelivered.
             with suppress(BatchError):
                 self.opener.learn(body)
             self.blocked = None
 
 
 MAX_PROXY_ROUTES: Final = 4096
-"""Maximum routes (exchange and routing key), and maximum queues, whose rule a sealing proxy
-caches.
+"""The size of each cache in which the proxy looks up encryption rules.
+
+One cache is by exchange and routing key, and the other by queue.
 """
 
 
 class VhostRules:
-    """The rules of one virtual host."""
+    """The encryption rules of one virtual host, with caches for looking them up."""
 
     def __init__(
         self,
@@ -108,7 +118,10 @@ class VhostRules:
         *,
         strict: bool = False,
     ) -> None:
-        """For `strict`, see `SealingSettings`."""
+        """Use these `publish` and `consume` rules, with the keys from `directory`.
+
+        With `strict`, the rules are applied as `SealingSettings` describes for that setting.
+        """
         self.vhost = vhost
         self._strict = strict
         self._publish = tuple(publish)
@@ -118,11 +131,11 @@ class VhostRules:
         self._routes: dict[bytes, AmqpSealer | None] = {}
         self._queues: dict[bytes, QueueRule | None] = {}
         self.open_headers = property_list.WORKING_HEADERS | {name.encode() for name in open_headers}
-        """Headers that stay readable."""
+        """The names of the headers that are also sent unencrypted, for RabbitMQ to use."""
 
     @property
     def queues(self) -> list[QueueRule]:
-        """The rules of the queues that were consumed here."""
+        """The rules of the queues from which this worker's clients have consumed."""
         return [rule for rule in self._queues.values() if rule is not None]
 
     def publish(self, route: bytes) -> AmqpSealer | None:
@@ -150,8 +163,9 @@ class VhostRules:
         neutral = amqp_format.without_chosen_part(routing_key)
         if found is None or neutral == routing_key or found.routing_key == routing_key:
             return found
-        # RabbitMQ generates the end of a reply address. It must not be able to pick an ending that
-        # selects another rule, such as one with no receivers or with different ones.
+        # The routing key is a queue name or reply address whose end RabbitMQ has generated.
+        # RabbitMQ must not be able to pick an ending that selects another rule, such as one with no
+        # receivers or with different ones.
         meant = next((one for one in rules if matches_topic(one.routing_key, neutral)), None)
         if meant is not found:
             raise NoPublishRule(
@@ -161,9 +175,10 @@ class VhostRules:
         return found
 
     def outer_properties(self, properties: bytes, frame_max: int) -> bytes:
-        """Return the readable properties that RabbitMQ gets with a sealed message. They must fit a
-        frame of `frame_max` bytes. Raises `ValueError` for properties that can't be sent, or that
-        the receiver could not open.
+        """Return the part of a message's `properties` that is sent to RabbitMQ unencrypted.
+
+        The result must fit a frame of `frame_max` bytes. Raises `ValueError` for properties that
+        can't be sent, or that the receiver could not open.
         """
         if len(properties) > limits.AMQP_FRAME - frames.HEADER_RESERVE:
             raise ValueError("its properties are too long")
@@ -181,8 +196,8 @@ class VhostRules:
         except KeyError:
             pass
         name = queue.decode(errors="replace")
-        # RabbitMQ generates some queue names. It must not be able to pick a name that selects a
-        # more lenient rule.
+        # RabbitMQ generates some queue names, and must not be able to pick a name that selects a
+        # more lenient rule. So match patterns against the name without its generated part.
         neutral = amqp_format.without_chosen_part(name) if queue.startswith(SERVER_NAMED) else name
         rule = next(
             (one for one in self._consume if one.queue == name or matches(one.queue, neutral)), None
@@ -219,7 +234,8 @@ class VhostRules:
                 f"nothing was sent: the rule {rule.name!r} signs each message, and this identity's "
                 "key is on a token, which is too slow for that"
             )
-        # A configuration file can give two rules the same name.
+        # Cache the sealer by more than the rule's name, because a configuration file can give two
+        # rules the same name.
         key = rule.name, rule.receivers, rule.signed
         if key not in self._sealers:
             try:

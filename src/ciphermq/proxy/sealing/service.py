@@ -1,4 +1,4 @@
-"""Sealing in one worker: its identity, and the rules of its virtual hosts."""
+"""Message encryption in one worker: the proxy's identity, and the rules of each virtual host."""
 
 from __future__ import annotations
 
@@ -30,16 +30,19 @@ _log = get_logger("proxy.sealing")
 
 
 class SealingService:
-    """Wraps the connections of virtual hosts that have rules."""
+    """Adds encryption to the broker connections of those virtual hosts that have sealing rules."""
 
     def __init__(self, settings: SealingSettings, former: SealingService | None = None) -> None:
-        """`former` is the service for the previous settings. Its unchanged parts are reused."""
+        """Load the identity, and prepare the rules in `settings`.
+
+        `former` is the service for the previous settings. Its unchanged parts are reused.
+        """
         self.settings = settings
         self.rules: dict[str, VhostRules] = {}
         self.directory: Directory | None = None
         self._error: CipherMQError | None = None
         self.warned: set[str] = set() if former is None else former.warned
-        """The virtual hosts that `note_unsealed` has logged."""
+        """The virtual hosts for which a warning about unencrypted sessions has been logged."""
         if not settings.identity:
             self._error = ConfigError("the proxy has no identity (SEAL IDENTITY sets it)")
             return
@@ -49,8 +52,8 @@ class SealingService:
         try:
             self._use(self.directory or self._open_directory(), former)
         except CipherMQError as error:
-            # Refuse sessions with this error, because a message that can't be sealed must not be
-            # sent.
+            # Keep the error, and refuse sessions with it. A message that can't be encrypted must
+            # not be sent.
             self._error = error
             _log.error("messages can't be sealed", reason=str(error))
 
@@ -70,8 +73,11 @@ class SealingService:
                 )
 
     async def refresh(self) -> None:
-        """Reload renewed certificates, CRLs and group records, renew the identity's own record,
-        warn of what expires soon, and retry an identity that could not be loaded before."""
+        """Bring the proxy's identity up to date, or load it if that has failed before.
+
+        This reloads renewed certificates, CRLs and group records, renews the identity's own key
+        record, and warns of anything that expires soon.
+        """
         if not self.settings.identity:
             return
         try:
@@ -95,7 +101,7 @@ class SealingService:
         return names
 
     def expiries(self) -> list[SealingExpiry]:
-        """Return when the certificate, the CRLs and the key records that the rules need expire."""
+        """Return the expiry of the proxy's certificate, its CRLs, and the key records in use."""
         if self.directory is None:
             return []
         now = now_ms()
@@ -114,8 +120,8 @@ class SealingService:
         """Raise `SessionRefused` if the client may not read decrypted messages, or if its messages
         would go unsealed although they must be sealed.
 
-        The client's login at the broker is no proof that it may read them, because the broker's
-        administrators decide who has a login.
+        A successful login at the broker doesn't prove that the client may read decrypted messages,
+        because the broker's administrators decide who has a login.
         """
         if not self.covers(vhost):
             if self.settings.strict:
@@ -139,8 +145,9 @@ class SealingService:
             )
 
     def note_unsealed(self, vhost: str) -> None:
-        """Warn about the first session in each virtual host that has no rules, because a rule may
-        have a mistyped vhost name.
+        """Warn that a session in `vhost` is not encrypted, once for each virtual host.
+
+        The operator may have meant to encrypt it, and mistyped the vhost's name in a rule.
         """
         if vhost not in self.warned and len(self.warned) < _MAX_WARNED:
             self.warned.add(vhost)

@@ -20,8 +20,11 @@ from ciphermq.proxy.amqp.frames import FRAME_ERROR
 from ciphermq.proxy.amqp.methods import INTERNAL_ERROR
 
 MOST_HEADER: Final = limits.MIB
-"""Maximum payload of a content header. RabbitMQ can't split one, and adds to it whenever it
-dead-letters a message, so a header can exceed every frame size that was agreed on."""
+"""The maximum payload of a content header frame.
+
+RabbitMQ can't split such a frame, and adds to it whenever it dead-letters the message. So it can
+exceed the frame size that was agreed on.
+"""
 
 _MOST: Final = {
     METHOD: proxy_limits.AMQP_FRAME,
@@ -29,8 +32,9 @@ _MOST: Final = {
     BODY: proxy_limits.AMQP_FRAME,
     HEARTBEAT: 0,
 }
-"""The maximum payload of each frame type. A heartbeat may have none, because some clients would
-read its payload as further frames.
+"""The maximum payload of each frame type.
+
+A heartbeat must be empty, because some clients would read its payload as further frames.
 """
 
 _log = get_logger("proxy.sealing")
@@ -51,7 +55,7 @@ class MessageFrames:
     __slots__ = ("body", "held", "missing", "parts", "payload", "properties")
 
     def __init__(self, payload: bytes) -> None:
-        """`payload` is the payload of the method that precedes the message."""
+        """Begin a message. `payload` is that of the method, such as Publish, that announces it."""
         self.payload = payload
         self.held = 0
         """The number of body bytes that have arrived."""
@@ -63,7 +67,10 @@ class MessageFrames:
         self.body: bytes
 
     def add(self, kind: int, payload: bytes) -> bool:
-        """Take a frame; return whether the message is whole. Raises `ValueError`."""
+        """Add a header or body frame, and return whether the message is complete.
+
+        Raises `ValueError` if the frame is out of order, or the message is too large.
+        """
         if kind == HEADER and self.missing < 0 and len(payload) >= 12:
             self.missing = int.from_bytes(payload[4:12], "big")
             self.properties = payload[12:]
@@ -101,7 +108,10 @@ class FrameStream(ABC):
 
     def __init__(self, out: list[bytes]) -> None:
         self.waits = False
-        """Whether a frame can't be handled yet. Further bytes are buffered meanwhile."""
+        """Whether processing has stopped at a frame that must wait, for example for a key.
+
+        Further bytes are buffered until then.
+        """
         self.fault: AmqpFault | None = None
         """The framing error that has ended this stream."""
         self.messages: dict[int, MessageFrames] = {}
@@ -110,8 +120,9 @@ class FrameStream(ABC):
         self._held = 0
         """The total body bytes of all incomplete messages."""
         self.closing: set[int] = set()
-        """The channels that the proxy has closed, and for which this side has not sent CloseOk
-        yet.
+        """The channels that the proxy has closed, and for which this stream has sent no CloseOk.
+
+        The proxy's own channel is in this set too, so that its frames are never forwarded.
         """
         self.methods: Mapping[bytes, MethodHandler] = {}
         self._fast_path: FastPath | None = None
@@ -120,7 +131,7 @@ class FrameStream(ABC):
         self._data = b""
 
     def feed(self, data: bytes) -> None:
-        """Handle these bytes, or keep them while a frame waits."""
+        """Handle these bytes, or only buffer them if processing has stopped at a waiting frame."""
         if self.fault is not None:
             return
         self._data = self._data + data if self._data else data
@@ -139,8 +150,11 @@ class FrameStream(ABC):
             self._held -= message.held
 
     def note_message(self, like: tuple[object, ...], make: Callable[[], FastPath]) -> None:
-        """Note a message that took the normal path. If it is `like` the previous one, the following
-        messages take the fast path that `make` builds."""
+        """Switch to a fast path if two messages in a row are alike.
+
+        Call this for each message that took the normal path, with the values that must match in
+        `like`. If they equal those of the previous message, `make` builds the fast path.
+        """
         if like != self._like:
             self._like = like
             self._fast_path = None
@@ -155,15 +169,15 @@ class FrameStream(ABC):
 
     @abstractmethod
     def on_message(self, number: int, message: MessageFrames) -> None:
-        """Handle a complete message that was in `messages`."""
+        """Handle a message on channel `number`, now that all its frames have arrived."""
 
     @abstractmethod
     def on_bad_frame(self, number: int, reason: str) -> None:
-        """Handle a malformed method, or a malformed message that was in `messages`."""
+        """Handle a malformed method or message on channel `number`."""
 
     @abstractmethod
     def on_closing(self, number: int, kind: int, payload: bytes) -> None:
-        """Handle a frame on a channel in `closing`."""
+        """Handle a frame on a channel that the proxy has closed, or that it uses itself."""
 
     def read(self) -> None:
         """Handle all complete frames in the buffer."""
@@ -203,7 +217,8 @@ class FrameStream(ABC):
                     if data[at + 7 : at + 11] not in methods and number not in closing:
                         at = end
                         continue
-                # Forward the preceding frames first, because the handler may send frames too.
+                # This frame needs a handler, which may send frames of its own. So first forward the
+                # unchanged frames before it, to keep the order.
                 self._send(data, start, at)
                 start = at
                 if self._handle(number, kind, data[at + 7 : end - 1]):
@@ -268,7 +283,8 @@ class FrameStream(ABC):
                 return True
             message = self.messages.get(number)
             if message is None:
-                # This frame belongs to a message whose channel was closed. It must not be forwarded
+                # No message has begun on this channel, so this content frame is left over from one
+                # whose channel was closed. Drop the frame, because it must not be forwarded
                 # unprocessed.
                 return False
             if kind == BODY:

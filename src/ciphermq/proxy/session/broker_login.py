@@ -63,13 +63,17 @@ with these names, the proxy removes them.
 _OTHERS_MAY_ACCEPT: Final = frozenset({methods.CONNECTION_FORCED, methods.INTERNAL_ERROR})
 """Reply codes of a broker that is stopping or failing. Another broker may accept the client."""
 _NODE_LIMITS: Final = ("node connection limit", "limit cannot be queried")
-"""RabbitMQ's texts in a Close 530 that concerns only this node: it has reached its connection
-limit, or can't check it. Limits of a virtual host or a user apply to the whole cluster."""
+"""RabbitMQ's texts in a Close 530 which mean that another node may still accept the client.
+
+The node has reached its own connection limit, or can't check a limit. Limits of a virtual host or a
+user are not listed, because they apply to the whole cluster.
+"""
 
 _MOST_CUT_OFF: Final = 2
-"""Stop trying brokers once this many have dropped a client's login without a Close, because then
-the login itself is at fault. Each further broker would take 3 s to do the same, and the client
-would time out.
+"""How many brokers may drop a client's login without a Close before the proxy stops trying.
+
+By then the login itself is probably at fault. Each further broker would take 3 s to do the same,
+and the client would time out.
 """
 
 
@@ -108,8 +112,9 @@ class Declined(msgspec.Struct, frozen=True):
 
 
 class LoginFailed(Exception):
-    """A broker answered, but then ended the handshake. The client's data may be the cause, so this
-    doesn't count against the broker's health.
+    """A broker answered, but then ended the handshake.
+
+    The client's data may be the cause, so the broker is not marked as unhealthy.
     """
 
 
@@ -119,8 +124,9 @@ class LoginCutOff(LoginFailed):
 
 
 class LimitsChanged(LoginFailed):
-    """The broker has lowered its limits, but the proxy had already sent TuneOk for the old
-    limits.
+    """The broker's Tune has lower limits than it had before, and the proxy's TuneOk is too high.
+
+    The proxy had sent TuneOk early, based on the limits that it remembered.
     """
 
 
@@ -140,13 +146,17 @@ class ClientLogin:
         *,
         spare_channel: bool = False,
     ) -> None:
-        """With `spare_channel`, negotiate one more channel than the client can use, for the proxy
-        itself. Raises `Refusal` for a login that would give the client another identity."""
+        """Prepare the login from the client's `handshake`, with any replacements in `admission`.
+
+        With `spare_channel`, the proxy negotiates one more channel than the client can use, for
+        itself. Raises `Refusal` for a login that would give the client another identity.
+        """
         self.spare_channel = spare_channel
         start_ok = handshake.start_ok
         mechanism = admission.mechanism or request.mechanism
         if request.mechanism == mechanism == "EXTERNAL":
-            # The broker would see the proxy's certificate, and take the client for the proxy.
+            # Don't forward EXTERNAL. The broker would see the proxy's certificate, and take the
+            # client for the proxy.
             raise Refusal(
                 methods.ACCESS_REFUSED,
                 "ACCESS_REFUSED - Login was refused using authentication mechanism EXTERNAL.",
@@ -162,9 +172,9 @@ class ClientLogin:
         self._start_ok = start_ok
         self.tune_ok = handshake.tune_ok
         self.agreed = handshake.agreed
-        """The limits in `tune_ok`."""
+        """The limits that the client agreed to in its TuneOk."""
         self.offered = handshake.offered
-        """The Tune that the client got before its TuneOk."""
+        """The limits that the proxy offered the client in its Tune."""
         self.open = handshake.open
         client = f"{admission.client_name or request.client}:{request.client_port}"
         self._added = {"amqpprox_client": f"{client} TLS" if request.tls else client}
@@ -188,8 +198,8 @@ class ClientLogin:
         """Return the StartOk frame to send to a broker. `port` is the connection's local port.
 
         Brokers accept 4,096 bytes before the login (RabbitMQ from 4.1 on 8,192, or its configured
-        size), and end a connection that sends more. So the proxy omits those of its own properties
-        that would push the login past a multiple of 4,096.
+        size), and end a connection that sends more. The proxy adds client properties of its own,
+        but omits any that would push the frame's size past a multiple of 4,096.
         """
         added = {**self._added, "amqpprox_host": f"(:{self._listen_port}) {_HERE}:{port}"}
         whole = write_start_ok(self._start_ok, added)
@@ -202,8 +212,10 @@ class ClientLogin:
 
 
 def _first_frames(frame: bytes) -> tuple[int, int]:
-    """Return how many multiples of `AMQP_FIRST_FRAME` the frame exceeds, and how many its payload
-    exceeds. RabbitMQ checks the payload."""
+    """Return how many multiples of 4,096 bytes the frame exceeds, and the same for its payload.
+
+    RabbitMQ applies its size limit to the payload.
+    """
     return (len(frame) - 1) // limits.AMQP_FIRST_FRAME, (len(frame) - 9) // limits.AMQP_FIRST_FRAME
 
 
@@ -229,8 +241,8 @@ async def log_in(
 ) -> BrokerReply:
     """Try the backends in order, and return the first answer to the client's login.
 
-    `source` gives the client's address. `router` and `greeting` are updated with the brokers'
-    health and limits. Raises `Refusal` when no broker answers.
+    `source` returns the client's address. `router` is told which brokers fail, and `greeting` which
+    versions and limits they announce. Raises `Refusal` when no broker answers.
     """
 
     reply: BrokerReply | None = None
@@ -293,7 +305,7 @@ class BrokerHandshake:
         self._sent: Tune | None
         """The limits in the proxy's TuneOk, once that is sent."""
         self._allowed: Tune
-        """The broker's limits from which `_sent` was calculated."""
+        """The broker's limits on which the proxy's TuneOk (`_sent`) was based."""
         self._answers: Answers | None = None
         """The C accelerator, while it handles the handshake instead of this object."""
 
@@ -320,8 +332,10 @@ class BrokerHandshake:
             raise
 
     def _expect(self, make: MakeAnswers, start: bytes, tune: bytes) -> None:
-        """Let the C accelerator (`_answers.c`) answer the broker's Start and Tune, provided that
-        they equal the cached frames."""
+        """Let the C accelerator (`_answers.c`) answer the broker's Start and Tune.
+
+        It does so only if they equal `start` and `tune`, which this broker sent last time.
+        """
         end, timeouts = self._connection, self._timeouts
         login = self._client.start_ok(end.local_address[1])
         login += self._tune_ok_open(self._greeting.tunes[self._backend.name])
@@ -457,8 +471,9 @@ class BrokerHandshake:
         self._connection.write(methods.CLOSE_OK)
         reply, text = read_close(close.payload)
         if reply in _OTHERS_MAY_ACCEPT:
-            # A broker that is stopping sends 320, which counts against its health. 541 may concern
-            # only this virtual host, so it doesn't count.
+            # A broker that is stopping sends 320, and is then marked as unhealthy. The code 541
+            # (internal error) may concern only this virtual host, so the broker's health stays as
+            # it is.
             kind = ConnectionLost if reply == methods.CONNECTION_FORCED else LoginFailed
             self._fail(kind(f"{self._where()} closed with {reply} {text}"))
         else:

@@ -60,8 +60,10 @@ _OPEN: Final = ConnectionMethod.OPEN
 
 
 PROXY_HANDSHAKES_TOTAL: Final = 64 * MIB
-"""Total handshake bytes that a worker holds for sessions that are not open yet. Above it, the proxy
-refuses clients that send more than `PROXY_SMALL_HANDSHAKE`."""
+"""The most bytes that a worker holds in all for clients whose handshakes are unfinished.
+
+Above this total, the proxy refuses clients whose handshake exceeds `PROXY_SMALL_HANDSHAKE`.
+"""
 
 
 class HandshakeBytes:
@@ -71,7 +73,7 @@ class HandshakeBytes:
 
     @classmethod
     def are_too_many(cls) -> bool:
-        """Whether clients with long handshakes must be refused."""
+        """Return whether the total exceeds its limit, so that long handshakes must be refused."""
         held = compiled.held() if compiled.held is not None else 0
         return cls.total + held > PROXY_HANDSHAKES_TOTAL
 
@@ -80,11 +82,16 @@ AMQP_NAME: Final = 1024
 """A client's `connection_name` is cut to this many characters for log lines and CONN."""
 
 PROXY_HANDSHAKE_BYTES: Final = 2 * limits.AMQP_FRAME
-"""Bytes that a client may send before its broker's OpenOk. Clients that pipeline send less than a
-frame."""
+"""The most bytes that the proxy buffers from a client before the broker has sent OpenOk.
+
+Some clients don't wait for OpenOk, but they send less than one full frame ahead.
+"""
 
 PROXY_SMALL_HANDSHAKE: Final = 16 * KIB
-"""A client handshake up to this size is always accepted. Real ones take half a KiB."""
+"""A client's handshake up to this size is accepted even when the worker holds many others.
+
+Real handshakes take half a KiB.
+"""
 
 
 class ClientHandshake:
@@ -108,9 +115,13 @@ class ClientHandshake:
         on_open: Callable[[], None],
         on_end: Callable[[CipherMQError | None], None],
     ) -> None:
-        """`on_open` is called when the client has sent Open. `on_end` is called when the client
-        sends Close (None), disconnects (`ConnectionLost`), breaks the protocol (`AmqpFault`) or
-        doesn't use the protocol that the listener requires (any other error)."""
+        """Prepare the handshake, which begins with `start`.
+
+        `on_open` is called when the client has sent Open. `on_end` is called if the handshake ends
+        otherwise. Its argument is None if the client sent Close, `ConnectionLost` if it
+        disconnected, and `AmqpFault` if it broke the protocol. Any other error means that the
+        client doesn't use the protocol that the listener requires.
+        """
         self.source: ClientAddress | None = None
         """The client's address from a PROXY header."""
         self.certificate_name: str | None = None
@@ -161,7 +172,10 @@ class ClientHandshake:
         return self._handshake.state is not _AT_HEADER
 
     def rest(self) -> bytes:
-        """Return the bytes that the client sent after its Open, and stop counting its handshake."""
+        """Return the bytes that the client sent after its Open.
+
+        The handshake's bytes then no longer count towards the worker's total.
+        """
         self._uncount()
         return self._handshake.rest()
 
@@ -308,8 +322,8 @@ class ClientHandshake:
             if HandshakeBytes.are_too_many():
                 self._on_end(AmqpFault(methods.RESOURCE_ERROR, _TOO_MANY_HANDSHAKES))
             elif len(handshake.held) > PROXY_HANDSHAKE_BYTES:
-                # The client has sent too much ahead of its broker's OpenOk. Stop reading until
-                # `Pump.start` resumes it.
+                # The client has sent too much without waiting for OpenOk. Stop reading until the
+                # session is open, when `Pump.start` resumes it.
                 self._connection.pause_reading(WAITING)
 
     def _uncount(self) -> None:
@@ -349,7 +363,7 @@ class ClientHandshake:
         self._deadline.set(self._timeouts.start_ok, _AT_START_OK)
 
     async def _start_after(self, asking: asyncio.Task[None]) -> None:
-        """Send Start once the shared task that probes the backends has finished."""
+        """Send Start to the client once `asking`, which fetches the backends' versions, is done."""
         await asyncio.wait([asking])
         self._task = None
         self._send_start()

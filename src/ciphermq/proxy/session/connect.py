@@ -48,8 +48,9 @@ async def connect(
     end = await _open_tcp(backend, timeouts)
     try:
         if backend.proxy_protocol:
-            # If there is no client, put the proxy's own address in the header. RabbitMQ ends a
-            # connection whose header says UNKNOWN or LOCAL.
+            # A connection that only asks for the broker's version has no client. Put the proxy's
+            # own address in the header then, because RabbitMQ ends a connection whose header says
+            # UNKNOWN or LOCAL.
             own = ClientAddress(*end.local_address, *end.peer_address)
             end.write(proxy_header.write(backend.proxy_protocol, source() if source else own))
         if backend.tls:
@@ -70,7 +71,8 @@ async def _open_tcp(backend: Backend, timeouts: ProxyTimeouts) -> Endpoint:
             try:
                 return await _connect_to(address, timeouts.stall, deadline)
             except OSError as error:
-                if error.errno in OUT_OF_RESOURCES:  # other addresses would fail, too
+                # Out of descriptors or memory: other addresses would fail too.
+                if error.errno in OUT_OF_RESOURCES:
                     raise
                 host, port = address.sockaddr[:2]
                 last = ConnectFailed(
@@ -87,7 +89,7 @@ async def _open_tcp(backend: Backend, timeouts: ProxyTimeouts) -> Endpoint:
 
 @lru_cache(1024)
 def _parse(host: str, port: int) -> Sequence[BrokerAddress]:
-    """Return the address if `host` is an IP literal, otherwise nothing."""
+    """Return a one-item tuple with the address if `host` is an IP literal, or else an empty one."""
     try:
         version = ipaddress.ip_address(host).version
     except ValueError:
@@ -121,7 +123,7 @@ async def _connect_to(address: BrokerAddress, stall: float, deadline: float) -> 
         code = sock.connect_ex(address.sockaddr)
         if code == errno.EINPROGRESS:
             try:
-                sock.getpeername()  # a local connection is established at once
+                sock.getpeername()  # this succeeds if the connection is already established
             except OSError:
                 await end.connected(deadline)
         elif code:

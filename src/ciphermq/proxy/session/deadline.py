@@ -20,8 +20,9 @@ class Timer:
     """One loop timer for all sessions' timeouts. It fires at the next deadline, and at least once a
     second.
 
-    Event loop timers are expensive, and a session passes through many phases within milliseconds.
-    Most sessions are open or closed by the time this timer fires.
+    A timer for each phase of each session would be expensive, because a session passes through many
+    phases within milliseconds. Most sessions are open or closed by the time this shared timer
+    fires.
     """
 
     latest: ClassVar[Timer | None] = None
@@ -59,7 +60,7 @@ class Timer:
 
 
 class Deadline:
-    """A session's timeout. Each phase sets its own."""
+    """The timeout of a session's current phase. Each new phase replaces the previous timeout."""
 
     __slots__ = ("_now", "_on_late", "_session_late", "_timer", "_waiting", "_what", "at")
 

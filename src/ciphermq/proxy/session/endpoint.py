@@ -3,13 +3,13 @@
 All connections of a worker read into one buffer. The bytes read are scanned and forwarded before
 anything else is read. So an idle connection needs no buffer, and data is copied only from and to
 the kernel. Only bytes that a slow peer doesn't accept are buffered, and the other side is not read
-until they are sent (backpressure). The event loop's own transports send after the callback has
-returned, so they would need a copy of everything.
+until they are sent (backpressure). The event loop's own transports are not used, because they send
+after the callback has returned, and so would need a copy of everything.
 
 TLS is on the socket itself (`ssl.SSLSocket`): OpenSSL sends an alert to the peer when a handshake
 fails, and records are decrypted into the shared buffer. OpenSSL may hold decrypted bytes while the
-kernel has none, so readiness of the socket is not enough: a read that fills the buffer is followed
-by another one.
+kernel has none, so waiting for the socket to become readable is not enough. A read that fills the
+buffer is therefore followed by another read.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ _WHOLE: Final = limits.PROXY_BUFFER
 _SMALL: Final = VIEW[: limits.PROXY_SMALL_BUFFER]
 
 STALLED: Final = 1
-"""Reason to pause reading: backpressure from the other side."""
+"""A reason for `pause_reading`: the session's other connection has unsent bytes."""
 PAUSED: Final = 2
 """Reason to pause reading: the session or its virtual host is paused."""
 PACED: Final = 4
 """Reason to pause reading: the data rate limit is exceeded."""
 WAITING: Final = 8
-"""Reason to pause reading: no handler is set."""
+"""A reason for `pause_reading`: no callback is ready to handle the data."""
 
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _NOW: Final = struct.pack("ii", 1, 0)
@@ -67,11 +67,13 @@ class UnsentBytes:
 
 
 def prepare(sock: socket.socket, stall: float) -> None:
-    """Disable Nagle's delay, and enable keepalives for silent peers (`ProxyTimeouts.stall`).
-    `watch_peer` handles peers that leave data unacknowledged.
+    """Make `sock` non-blocking, disable Nagle's delay, and enable TCP keepalives.
 
-    Accepted connections inherit these options from their listening socket, so accepting a client
-    needs no extra system calls.
+    The keepalives begin after `stall` seconds of silence. They don't cover a peer that leaves data
+    unacknowledged, which `watch_peer` detects.
+
+    Accepted connections inherit the TCP options from their listening socket, so accepting a client
+    needs no extra system calls for them.
     """
     tcp, (seconds, interval) = socket.IPPROTO_TCP, _keepalive(stall)
     sock.setblocking(False)
@@ -91,8 +93,10 @@ def _keepalive(stall: float) -> tuple[int, int]:
 
 
 PROXY_UNSENT_TOTAL: Final = 64 * MIB
-"""Total unsent bytes of a worker's sessions above which each read is limited to
-`PROXY_SMALL_BUFFER`."""
+"""When a worker's sessions have this many unsent bytes in all, reads become smaller.
+
+Each read is then limited to `PROXY_SMALL_BUFFER`.
+"""
 
 
 class Endpoint:
@@ -128,7 +132,7 @@ class Endpoint:
         self.fragmenter: Fragmenter | None = None
         """Splits written frames to the size that the peer accepts, if that is needed."""
         self.local_address = self.peer_address = NOWHERE
-        """The two addresses of a connection that `connect` has opened."""
+        """The local and the remote address. They are set only for a connection to a broker."""
         self.error: OSError | None = None
         """The error that ended the connection, if any."""
         self._loop = loop
@@ -202,11 +206,15 @@ class Endpoint:
             return 0
 
     def _receive_records(self, view: memoryview) -> int:
-        """Read several TLS records, since one read returns only one, of 16 KiB at most."""
+        """Read as many TLS records as fit into `view`, and return the number of bytes.
+
+        A single read of the socket returns only one record, of 16 KiB at most.
+        """
         at, size = self.sock.recv_into(view), len(view)
         if not at:
             return 0
-        with contextlib.suppress(OSError):  # the next call will meet the error again
+        # Return what was read: the next call meets any error again.
+        with contextlib.suppress(OSError):
             while at < size and (got := self.sock.recv_into(view[at:])):
                 at += got
         if at == size or self.sock.pending():  # type: ignore[attr-defined]
@@ -223,9 +231,9 @@ class Endpoint:
     def write(self, data: bytes | bytearray | memoryview) -> bool:
         """Send `data`; return whether all was sent. Keep the rest and send it as soon as possible.
 
-        If the peer is gone and reading is paused (because the virtual host is paused, for example),
-        return False so that the caller stops sending. If reading is not paused, return True: the
-        reader will see the end of the stream.
+        If the peer is gone, this normally returns True, because the next read will find the end of
+        the stream and end the session. But if reading is paused (for a paused virtual host, say),
+        it returns False so that the caller stops sending.
         """
         if self.closed:
             return True
@@ -262,7 +270,9 @@ class Endpoint:
         if self._writing:
             self._unsent += data
         else:
-            self._unsent = bytearray(data)  # clear() would keep the old buffer's memory
+            # Start a new buffer, because all connections share the empty one. Reusing an old buffer
+            # with `clear()` would keep its memory allocated.
+            self._unsent = bytearray(data)
             self._writing = True
             self._poller.add_writer(self.fd, self._flush)
 
@@ -343,7 +353,8 @@ class Endpoint:
         finally:
             if timer is not None:
                 timer.cancel()
-            if not self.closed:  # a closed descriptor may have been reused
+            # After `close`, another socket may have got the descriptor's number, so leave it alone.
+            if not self.closed:
                 remove(self.fd)
 
     async def readable(self) -> None:
@@ -388,7 +399,7 @@ class Endpoint:
 def discard(end: Endpoint, on_done: Callable[[], None]) -> None:
     """Read and drop what `end` still sends; call `on_done` at its CloseOk or the end of its stream.
 
-    The CloseOk is searched for in the bytes, since the stream may not be at a frame's boundary.
+    This searches the raw bytes for the CloseOk, because the stream may not be at a frame boundary.
     """
     tail = b""
 

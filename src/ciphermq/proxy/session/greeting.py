@@ -1,11 +1,11 @@
 """Chooses the values in the proxy's Start and Tune so that they suit every broker behind it.
 
-The client names its virtual host only after both methods, so its broker is unknown until then. But
-clients rely on these values: Celery chooses its kind of prefetching by `product` and `version`,
-Spring Boot reports itself as down without a version, and brokers refuse a channel-max or frame-max
-above their own. So each worker remembers each backend's last Start and Tune, and sends clients the
-lowest version and the lowest limits of all backends that they can reach. No client then relies on a
-feature that one backend lacks.
+The client names its virtual host only after it has received Start and Tune, so its broker is
+unknown until then. But clients rely on these values: Celery chooses its kind of prefetching by
+`product` and `version`, Spring Boot reports itself as down without a version, and brokers refuse a
+channel-max or frame-max above their own. So each worker remembers each backend's last Start and
+Tune, and sends clients the lowest version and the lowest limits of all backends that they can
+reach. No client then relies on a feature that one backend lacks.
 
 Until a backend's Start is known, the first client waits a moment, while the proxy connects to some
 backends, reads their Start and disconnects.
@@ -53,7 +53,7 @@ class Product(NamedTuple):
 
 
 class ServerProperties(NamedTuple):
-    """The Start and Tune that clients are sent."""
+    """The Start and Tune that the proxy sends to clients."""
 
     product: Product | None
     """The product and version that clients are told, or None while no backend's Start is known."""
@@ -62,23 +62,33 @@ class ServerProperties(NamedTuple):
     tune: Tune
     tune_frame: bytes
     steps: Steps
-    """Start and Tune as steps for the C accelerator, for a client without a certificate."""
+    """The handshake for the C accelerator to run with a client that has no certificate.
+
+    Each step is a pair of the bytes to expect and the answer: first Start, then Tune.
+    """
 
 
 PROXY_START_WAIT: Final = 1.0
-"""How long a worker's first client waits while the proxy probes brokers for their Start. A running
-broker answers in milliseconds."""
+"""How long a worker's first client may wait while the proxy asks brokers for their version.
+
+A running broker sends its Start, which has the version, within milliseconds.
+"""
 
 PROXY_START_PAUSE: Final = 5.0
-"""Delay before the next probe when no broker has answered."""
+"""If no broker has told the proxy its version, how long until the proxy asks again."""
 
 PROXY_PROBED_AT_ONCE: Final = 8
-"""Brokers probed at a time. Each of them logs a connection that ended early."""
+"""The most brokers to which the proxy connects at once just to read their version.
+
+Each of them logs a connection that ended early.
+"""
 
 
 class Greeting:
-    """One worker's cache of its backends' Start and Tune. Use it only from the event loop's
-    thread."""
+    """Remembers each backend's Start and Tune, and derives the proxy's own from them.
+
+    Each worker has one. Use it only from the event loop's thread.
+    """
 
     def __init__(self, configuration: Configuration) -> None:
         self._configuration = configuration
@@ -119,7 +129,9 @@ class Greeting:
         self._frame(name)
         try:
             fields = read_start_fields(payload)
-        except AmqpFault:  # unknown field types must not lock clients out
+        except AmqpFault:
+            # The properties may have a field type that we don't know. That must not lock clients
+            # out, so use the default product and version.
             said = Product(methods.PRODUCT, methods.VERSION)
         else:
             version = text_field(fields, b"version")[: limits.MAX_PROXY_NAME]
@@ -130,7 +142,7 @@ class Greeting:
             self.properties = None
 
     def tuned(self, name: str, tune: Tune) -> None:
-        """Remember the limits in a backend's Tune, which differ from its previous limits."""
+        """Remember the limits in a backend's Tune. Call this only if they have changed."""
         self.tunes[name] = tune
         self.properties = None
         self._frame(name)
@@ -257,13 +269,13 @@ class Greeting:
 
     def _answered(self, task: asyncio.Task[None]) -> None:
         self._asking = None
-        # Pause before the next probe, so that not every client has to wait while all backends are
-        # down.
+        # Don't ask the backends for their Start again at once. Otherwise every client would have to
+        # wait while all backends are down.
         self._not_before = task.get_loop().time() + PROXY_START_PAUSE
 
 
 def _same(before: Backend | None, now: Backend | None) -> bool:
-    """Whether both are the same broker, by their addresses."""
+    """Return whether two backend settings have the same host, port and address."""
     if before is None or now is None:
         return False
     return (before.host, before.port, before.address) == (now.host, now.port, now.address)

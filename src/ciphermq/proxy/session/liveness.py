@@ -26,14 +26,14 @@ unanswered probes and keepalives."""
 _LAST_SENT, _LAST_HEARD = slice(44, 48), slice(56, 60)
 """Offsets of the milliseconds since data was last sent, and since the last acknowledgement."""
 _AT_ONCE: Final = 256
-"""Connections to check before other tasks may run: about a millisecond."""
+"""How many connections are checked before other tasks may run. That takes about a millisecond."""
 
 
 def is_unresponsive(sock: socket.socket) -> bool:
     """Whether the other machine has not answered the last segment that needs an answer."""
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SIZE)
-    # A single unanswered probe proves nothing: Linux answers only two a second, and one may get
-    # lost.
+    # A single unanswered TCP probe proves nothing: Linux answers only two probes a second, and one
+    # may get lost.
     if info[_PROBES] > 1:
         return True
     # A live machine with a full buffer also causes retransmissions: it drops the data, but still

@@ -12,7 +12,10 @@ _OUT: Final = select.EPOLLOUT
 
 
 PROXY_EVENTS_AT_ONCE: Final = 64
-"""Socket events handled before timers and other tasks may run. They take a few milliseconds."""
+"""How many socket events are handled before timers and other tasks may run.
+
+That many events take a few milliseconds.
+"""
 
 
 class Poller:
@@ -20,7 +23,8 @@ class Poller:
 
     uvloop makes sixteen system calls to begin and end watching two sockets, which is a lot for a
     connection that only opens and closes. So the loop watches one epoll instance, which in turn
-    watches all sockets of the worker. The kernel forgets a socket when it is closed.
+    watches all sockets of the worker. A closed socket needs no system call, because the kernel
+    removes it from the epoll instance.
     """
 
     latest: ClassVar[Poller | None] = None
@@ -65,7 +69,7 @@ class Poller:
     def _watch_less(self, fd: int, events: int) -> None:
         if events:
             self._epoll.modify(fd, events)
-        else:  # otherwise the kernel would keep reporting the hang-up
+        else:  # unregister, or the kernel would keep reporting a hang-up
             self._epoll.unregister(fd)
 
     def forget(self, fd: int) -> None:
@@ -78,7 +82,9 @@ class Poller:
         closed, readers, writers = self._closed, self._readers, self._writers
         closed.clear()
         for fd, events in self._epoll.poll(0, PROXY_EVENTS_AT_ONCE):
-            if closed and fd in closed:  # the descriptor may have been reused
+            # The event is for a socket that has just been closed. A new socket may have its number,
+            # so skip the event.
+            if closed and fd in closed:
                 continue
             try:
                 if events != _OUT and (reader := readers.get(fd)):

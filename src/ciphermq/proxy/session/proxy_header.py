@@ -35,14 +35,14 @@ class ClientAddress(NamedTuple):
 
 
 class HeaderReader:
-    """Reads one header and not a byte more, since TLS may follow.
+    """Reads one PROXY header and not a byte more, because a TLS handshake may follow it.
 
-    The caller peeks at (MSG_PEEK) up to `most` bytes. `wants` then says how many of them to take
-    from the socket.
+    The caller first peeks (MSG_PEEK) at up to `most` bytes. `wants` then says how many of them to
+    read from the socket and pass to `take`.
     """
 
     def __init__(self) -> None:
-        self._bytes = b""  # the header's beginning, as far as it is needed
+        self._bytes = b""  # the start of the header; later bytes are skipped
         self._taken = 0
         self.done = False
         self.source: ClientAddress | None = None

@@ -67,8 +67,10 @@ _ENDED: Final = Phase.ENDED
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionContext:
-    """The state that a worker's sessions share. A session keeps the context that it started
-    with."""
+    """The services and settings that a worker's sessions share.
+
+    A configuration change makes a new context, and each session keeps the one that it started with.
+    """
 
     admission: AdmissionController
     router: Router
@@ -117,7 +119,7 @@ class ProxySession:
         self.address: Address = address[0], address[1]
         """The client's address, from the socket or a PROXY header."""
         self.proxy_address = NOWHERE
-        """The proxy's address on the broker's connection."""
+        """The local address of the proxy's connection to the broker."""
         self.broker_address = NOWHERE
         self._loop = asyncio.get_running_loop()
         self._listener = listener
@@ -154,7 +156,7 @@ class ProxySession:
 
     @property
     def local_address(self) -> Address:
-        """The proxy's address on the client's connection."""
+        """The proxy's address to which the client has connected."""
         return name_of(self._client.sock.getsockname)
 
     @property
@@ -264,7 +266,7 @@ class ProxySession:
     def disconnect_graceful(
         self, reply: int = methods.CONNECTION_FORCED, text: str = methods.COME_AGAIN
     ) -> None:
-        """Send the client Close between two frames, wait for its answer, then close the broker."""
+        """Send the client Close between two frames. After its answer, close the broker's side."""
         self._paused = self._paused_client = False
         if self._tunnel is not None:
             self._tunnel.close(reply, text)
@@ -272,10 +274,10 @@ class ProxySession:
             self._refuse(reply, text, "graceful")
 
     def drain(self, text: str) -> None:
-        """Send the client Close 320, and wait for its answer until `cut_off` is called.
+        """Send the client Close 320, and wait for its answer without a timeout.
 
         A client that is handling a message reads the Close only afterwards, and its ack must still
-        reach the broker.
+        reach the broker. If no answer comes, the caller must call `cut_off`.
         """
         self._paused = self._paused_client = False
         if self._tunnel is not None:
@@ -348,7 +350,8 @@ class ProxySession:
             case _:
                 _log.warning("not a client", session=self.id, client=self.client, reason=str(error))
                 if self._client.tls or not self._listener.secure:
-                    # Answer another protocol with our protocol header (AMQP 0.9.1, section 4.2.2).
+                    # If the client speaks another protocol, AMQP 0.9.1 (section 4.2.2) says to
+                    # answer with our own protocol header.
                     self._client.write(methods.PROTOCOL_HEADER)
                 self._refuse(methods.NOT_IMPLEMENTED, str(error), "failed")
 
@@ -367,8 +370,8 @@ class ProxySession:
         """Do all steps from the client's Open to the first forwarded byte. Raises `Refusal`."""
         context = self._context
         request = client.request(*self.address)
-        # Get the sealing service only now that the virtual host is known. If the rules of that
-        # virtual host change later, the worker ends this session.
+        # Fetch the current encryption settings now, not when the session was created. Once the
+        # virtual host is known, the worker ends this session if that host's rules change.
         sealing = context.admission.sealing
         if sealing is not None:
             sealing.check(self.vhost, self._client, self._listener, client.certificate_name)
@@ -402,8 +405,8 @@ class ProxySession:
             return
         if sealing is not None and has_rules:
             broker = sealed = sealing.wrap(self.vhost, broker, client.agreed, answer)
-            # Send the client our own OpenOk. The broker's could hide further frames (see
-            # `sealing.broker_methods`).
+            # Send the client our own OpenOk. A hostile broker could hide further frames inside its
+            # OpenOk, which some client libraries would parse (see `sealing.broker_methods`).
             answer = replace(answer, open_ok=methods.OPEN_OK, rest=sealed.open(answer.rest))
         elif (latest := context.admission.sealing) is not None:
             latest.note_unsealed(self.vhost)
@@ -447,7 +450,7 @@ class ProxySession:
 
     @contextmanager
     def _held(self) -> Iterator[None]:
-        """Mark the session as waiting for its paused virtual host, and use the timeout for that."""
+        """Mark the session as waiting for its paused vhost, and apply the `paused_hold` timeout."""
         self.waits, self._paused_client = True, False
         self._deadline.set(self._context.timeouts.paused_hold, "the paused virtual host")
         try:
@@ -502,8 +505,8 @@ class ProxySession:
     def _on_timeout(self, what: str) -> None:
         if self._tunnel is not None or (self.phase is Phase.CLOSING and self._how == "graceful"):
             self.cut_off("close_ok")
-        # The session was refused, and that has been logged already.
         elif self.phase is Phase.CLOSING:
+            # A refused client has not closed in time. Its refusal has been logged already.
             self._end(self._how)
         else:
             _log.warning("time-out", session=self.id, client=self.client, waited_for=what)

@@ -21,25 +21,31 @@ from ciphermq.proxy.model import Configuration, TlsSettings
 _log = get_logger("proxy.session")
 
 _OPTIONS: Final = ssl.OP_NO_RENEGOTIATION | ssl.OP_CIPHER_SERVER_PREFERENCE
-"""Renegotiation would let a peer change its identity, and cost us CPU time at will."""
+"""The options of all TLS contexts.
+
+Renegotiation is off, because it would let a peer change its identity, and use our CPU time at will.
+"""
 
 
 class TlsContexts:
     """One configuration's contexts: one for clients, one for brokers."""
 
     def __init__(self, configuration: Configuration, former: TlsContexts | None = None) -> None:
-        """`former` holds the contexts from before a change. When a certificate chain and its key
-        are replaced one after the other, clients get the old pair until the new files match."""
+        """Prepare the contexts for `configuration`. `former` has those from before the change.
+
+        When a certificate chain and its key are replaced one after the other, clients get the old
+        pair until the new files match.
+        """
         self._configuration = configuration
         self.former: TlsContexts | None = None
         if former is not None:
-            # If no client has connected since the last change, keep the contexts from before it.
+            # If no TLS client has connected since the previous change, that change's files were
+            # never loaded. So fall back on the contexts from before it.
             former = former.former or former
             self.former = former if former.differs_only_in_certificate(configuration) else None
 
     def differs_only_in_certificate(self, other: Configuration) -> bool:
-        """Whether the client-side settings differ only in certificate and key, and not, say, in
-        verification."""
+        """Return whether `other` has the same client-side TLS settings, except chain and key."""
         bare = [
             replace(one.ingress, chain_file="", key_file="") for one in (self._configuration, other)
         ]

@@ -57,7 +57,7 @@ class PumpCounts(msgspec.Struct, frozen=True):
 
     @property
     def latency(self) -> int:
-        """The average time that a read's bytes waited to be forwarded, in milliseconds."""
+        """The average time for which one read's data waited to be forwarded, in milliseconds."""
         return round(1000 * self.waited / self.reads) if self.reads else 0
 
 
@@ -73,13 +73,16 @@ def _ignore(_: Ending) -> None:
 
 
 def _add(before: PumpCounts, relay: Relay) -> PumpCounts:
-    """Add a relay's counts to the earlier counts."""
+    """Return the counts in `before`, plus those of the C forwarder `relay`."""
     size, frames, reads, _ = relay.counts()
     return PumpCounts(before.bytes + size, before.frames + frames, before.reads + reads)
 
 
 class Tunnel:
-    """Both directions of an open session. `on_end` closes the sockets that are still open."""
+    """Forwards bytes in both directions between a client and its broker.
+
+    The callback `on_end` must close the sockets that are still open.
+    """
 
     __slots__ = (
         "_close_seconds", "_deadline", "_how", "_number", "_on_end", "_pumps", "_received",
@@ -99,8 +102,11 @@ class Tunnel:
         received: PumpCounts = NO_COUNTS,
         sent: PumpCounts = NO_COUNTS,
     ) -> None:
-        """`on_end` is called once, at the end. `number` and `vhost` are the session's, for the log.
-        `received` and `sent` are the counts from the client's handshake."""
+        """Prepare to forward between `client` and `broker`, which begins with `start`.
+
+        `on_end` is called when the session ends. `number` and `vhost` identify the session in the
+        log. `received` and `sent` are the traffic counts from the client's handshake.
+        """
         self.client = client
         self.broker = broker
         self._received = received
@@ -118,12 +124,18 @@ class Tunnel:
 
     @property
     def to_broker(self) -> Pump:
-        """The pump for the client's bytes. Accessing it replaces the C relays with pumps."""
+        """The `Pump` that forwards the client's bytes in Python.
+
+        If C code has forwarded the bytes so far, reading this property switches to Python.
+        """
         return (self._pumps or self._make_pumps())[0]
 
     @property
     def to_client(self) -> Pump:
-        """The pump for the broker's bytes. Accessing it replaces the C relays with pumps."""
+        """The `Pump` that forwards the broker's bytes in Python.
+
+        If C code has forwarded the bytes so far, reading this property switches to Python.
+        """
         return (self._pumps or self._make_pumps())[1]
 
     def counts(self) -> tuple[PumpCounts, PumpCounts]:
@@ -136,10 +148,10 @@ class Tunnel:
         return self._received, self._sent
 
     def start(self, to_client: bytes, to_broker: bytes) -> None:
-        """Begin with the bytes that either side has sent already."""
+        """Start forwarding, beginning with the bytes that either side has already sent."""
         if (
             compiled.relay is not None
-            and self._pumps is None  # no pump feature, such as a rate limit, is needed
+            and self._pumps is None  # nothing, such as a rate limit, has needed Python
             and to_client == methods.OPEN_OK
             and not to_broker
             and self.client.is_plain()
@@ -147,7 +159,8 @@ class Tunnel:
         ):
             self._start_relays(compiled.relay)
             return
-        # The handshake has counted these bytes, and the pump is about to count them again.
+        # The handshake has already counted the client's early bytes. Subtract them, because
+        # forwarding them counts them again.
         self.to_broker.bytes -= len(to_broker)
         self.to_client.start(to_client)
         if not self.closing:
@@ -156,7 +169,7 @@ class Tunnel:
     # --- relays -------------------------------------------------------------------------------
 
     def _start_relays(self, relay: MakeRelay) -> None:
-        """Send the client the broker's OpenOk, and let the C relays forward everything after it."""
+        """Send the client OpenOk, and let the C code (`_relay.c`) forward all that follows."""
         sent, client, broker, first = self._sent, self.client, self.broker, methods.OPEN_OK
         self._sent = PumpCounts(sent.bytes + len(first), sent.frames + 1, sent.reads + 1)
         most, on_other = limits.PROXY_SMALL_BUFFER, self._on_other
@@ -171,7 +184,11 @@ class Tunnel:
             self.to_client.stall()
 
     def _on_other(self, relay: Relay, size: int, sent: int | None) -> None:
-        """Handle a read that a relay has passed back to Python (see `_relay.c`)."""
+        """Handle a read that the C forwarder (`_relay.c`) has left to Python.
+
+        That happens for a Close or CloseOk, a read that it couldn't forward whole, and the end of a
+        stream.
+        """
         if self._relays is None:
             return
         to_broker, to_client = self._relays
@@ -191,7 +208,7 @@ class Tunnel:
                 source.pause_reading(WAITING)
 
     def _make_pumps(self) -> tuple[Pump, Pump]:
-        """Create the pumps. They continue where the relays, if any, have stopped."""
+        """Create the Python forwarders for both directions, which take over from any C ones."""
         loop = asyncio.get_running_loop()
         received, sent = self.counts()
         to_broker = Pump(self.client, self.broker, self, loop, received)
@@ -220,9 +237,7 @@ class Tunnel:
         self.broker.resume_reading(PAUSED)
 
     def send_heartbeat(self) -> None:
-        """Send the broker a heartbeat on behalf of a paused client, whose own are not being
-        read.
-        """
+        """Send the broker a heartbeat for a paused client, whose own heartbeats are not read."""
         if self.to_broker.scanner.between and not self.closing:
             self.broker.write(methods.HEARTBEAT_FRAME)
 
@@ -245,7 +260,7 @@ class Tunnel:
             self._close_without_broker(methods.CONNECTION_FORCED, text)
 
     def end(self) -> None:
-        """End the session with the result that is known so far."""
+        """End the session now, and count it by the reason that has been recorded for its end."""
         self._on_end(self._how)
 
     def forget_session(self) -> None:
@@ -272,8 +287,9 @@ class Tunnel:
             self.end()
 
     def on_eof(self, pump: Pump) -> None:
-        """Handle the end of the pump's source stream. All its bytes have been forwarded or
-        buffered.
+        """Handle the end of the stream that `pump` reads from.
+
+        All of that stream's bytes have been forwarded or buffered by now.
         """
         if self.closing:
             self._on_eof_while_closing(pump)
@@ -358,13 +374,14 @@ class Tunnel:
             self.end()
             return
         self.broker.close()
-        # The proxy's Close could not be sent yet, because a frame is incomplete.
+        # If the broker's stream ended inside a frame, the proxy could not send its Close to the
+        # client, and no answer will come. So end the session.
         if not self.to_client.dropping:
             self._flush_and_end(self.client)
 
 
 class Pump:
-    """Forwards from `source` to `sink`. Counts bytes and reads; its scanner counts frames."""
+    """Forwards one direction of a session, from `source` to `sink`, and counts the traffic."""
 
     __slots__ = (
         "_close_seen", "_last", "_loop", "_on_finished", "_pausing", "_read_size", "_resume_timer",
@@ -381,7 +398,10 @@ class Pump:
         before: PumpCounts = NO_COUNTS,
         header_limit: int = 0,
     ) -> None:
-        """`before` holds the initial counts. `header_limit` is passed to the `Scanner`."""
+        """Prepare to forward. `before` holds the traffic counts so far.
+
+        `header_limit`, if above the usual frame size, is the size limit for content headers.
+        """
         self.source = source
         self.sink = sink
         self.scanner = Scanner(header_limit=header_limit)
@@ -428,20 +448,24 @@ class Pump:
                     return
 
     def follow(self, relay: Relay) -> None:
-        """Take over reading from a relay, which has forwarded only whole frames."""
+        """Take over reading from the C forwarder `relay`, which has forwarded only whole frames."""
         self.scanner.closing = relay.counts()[3]
         self._close_seen = self.scanner.closing != 0
         self.source.on_readable(self._readable)
 
     def finish_relay_read(self, size: int, sent: int | None) -> None:
-        """Finish forwarding `size` bytes that a relay has read into the buffer and counted. `sent`
-        is how many it has sent, a negative errno if sending failed, or None if it has not tried."""
+        """Finish forwarding `size` bytes that the C forwarder has read into the buffer and counted.
+
+        `sent` is how many of them it has sent, a negative errno if sending failed, or None if it
+        has not tried.
+        """
         if sent is None:
             self._forward(size)
             return
         self.scanner.scan(BUFFER, size)
         accepted = self.sink.write(VIEW[max(0, sent) : size])
-        if sent < 0:  # the relay's error is the more informative one
+        # The C code's send failed first, and its errno says more than that of the write above.
+        if sent < 0:
             self.sink.error = OSError(-sent, os.strerror(-sent))
         if not accepted:
             self.stall()
@@ -454,8 +478,8 @@ class Pump:
         self.rate_limit = rate_limit
         if not self._pausing:
             self._read_size = rate_limit.read_size if rate_limit else limits.PROXY_BUFFER
-        # The old limit's timer would fire at the wrong time: too late for the bytes that it
-        # delayed, and too early for the new limit.
+        # Cancel any wait that the old rate limit has imposed, because its length doesn't suit the
+        # new limit.
         if self._resume_timer is not None:
             self._resume_timer.cancel()
             self._resume_timer = None
@@ -495,7 +519,7 @@ class Pump:
     def _readable(self) -> None:
         try:
             size = self.source.receive(self._read_size)
-        except AmqpFault as fault:  # raised by a sealing endpoint, which parses frames itself
+        except AmqpFault as fault:  # only an encrypting endpoint parses frames and raises this
             self._stop_at(fault)
             return
         if not size:
@@ -584,15 +608,21 @@ class GracefulClose:
     """
 
     def __init__(self, pump: Pump, on_closed: Callable[[bool], None]) -> None:
-        """`on_closed` is called when the client has answered or disconnected. Its argument is
-        whether the broker's stream is between two frames, so that a method can be sent."""
+        """Take over the client's direction from `pump`.
+
+        `on_closed` is called when the client has answered or disconnected. Its argument says
+        whether the broker has received only whole frames, so that a Close can be sent to it.
+        """
         self._scanner = pump.scanner
         self._client = pump.source
         self._broker = pump.sink
         self._frames = FrameReader()
         self._forwarded, self._missing = pump.scanner.begun, pump.scanner.missing
-        """The bytes of an incomplete frame that the broker already has, and how many are still
-        missing."""
+        """The state of a frame that was only partly forwarded when the closing began.
+
+        `_forwarded` has its first bytes if they were too few to give its size. Otherwise `_missing`
+        is the number of bytes still to come.
+        """
         self._frames.feed(self._forwarded)
         self._on_closed = on_closed
 

@@ -24,11 +24,11 @@ client. A session that never opened was over a limit, was denied, or failed in a
 """
 
 OTHERS: Final = "others"
-"""Sources beyond `limits.PROXY_SOURCES` are counted together under this name."""
+"""The name under which client machines beyond `limits.PROXY_SOURCES` are counted together."""
 
 
 class Counts(msgspec.Struct, array_like=True):
-    """One group's statistics: two gauges, followed by counters."""
+    """The statistics of one group of sessions, such as a vhost's: two gauges, then counters."""
 
     paused: int = 0
     active: int = 0
@@ -45,13 +45,13 @@ class Counts(msgspec.Struct, array_like=True):
     bytes_received: int = 0
     bytes_sent: int = 0
     waited_received: int = 0
-    """Milliseconds in which brokers did not accept what their clients had sent."""
+    """Total milliseconds for which data from clients waited because brokers didn't accept it."""
     waited_sent: int = 0
-    """Milliseconds in which clients did not accept what their brokers had sent."""
+    """Total milliseconds for which data from brokers waited because clients didn't accept it."""
 
     def add(self, other: Counts) -> None:
-        # This runs for every session that ends, so it is spelt out: a loop would take twice as
-        # long.
+        # The fields are added one by one, because a loop would take twice as long, and this runs
+        # for every session that ends.
         self.paused += other.paused
         self.active += other.active
         self.denied += other.denied
@@ -145,8 +145,8 @@ class StatTotals(msgspec.Struct):
     def count(self, counts: Counts, lines: StatKeys) -> None:
         """Add counts to every group of a session.
 
-        Clients can create new sources and, if there is a default farm, new virtual hosts. So the
-        number of groups of both kinds is limited.
+        Clients can connect from any number of machines and, if there is a default farm, name any
+        number of virtual hosts. So the number of groups of both kinds is limited.
         """
         self.overall.add(counts)
         source, vhost = lines.source, lines.vhost

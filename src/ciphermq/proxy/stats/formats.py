@@ -49,7 +49,7 @@ def _percents(snapshot: Snapshot) -> tuple[int, int, int]:
 
 
 class _Json:
-    """One JSON object a line."""
+    """Formats each snapshot as a JSON object on one line."""
 
     @staticmethod
     def counts(counts: Counts) -> str:
@@ -95,7 +95,7 @@ class _Json:
 
 
 class _Human:
-    """Text for a terminal."""
+    """Formats snapshots as text for a terminal."""
 
     @staticmethod
     def counts(counts: Counts) -> str:

@@ -127,7 +127,8 @@ def _values(status: ProxyStatus) -> Iterator[tuple[str, Values]]:
             for result, number in counts.items()
         ],
     )
-    # The workers refresh at different moments, so the earliest expiry among them counts.
+    # Each worker reloads certificates and key records at its own time, so their reports can differ.
+    # Show the earliest expiry.
     latest_first = sorted(status.expiries, key=lambda each: each.remaining_seconds, reverse=True)
     expiries = {(each.kind, each.name): each for each in latest_first}.items()
     yield "sealing_remaining_seconds", [(key, each.remaining_seconds) for key, each in expiries]

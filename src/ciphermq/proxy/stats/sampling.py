@@ -43,7 +43,7 @@ class ProxyStatus(NamedTuple):
     opened: Mapping[str, Mapping[str, Mapping[str, int]]] = {}
     """Counts of consumed messages by virtual host, queue and result."""
     expiries: Sequence[SealingExpiry] = ()
-    """What each worker knows of the expiry of the certificate, CRLs and key records for sealing."""
+    """Each worker's report of when the certificate, CRLs and key records for encryption expire."""
 
 
 class Sampler:
@@ -55,8 +55,11 @@ class Sampler:
         own: Callable[[], ProcessUsage],
         period: float,
     ) -> None:
-        """`own` returns the supervisor's own resource usage. `period` is the interval of
-        `snapshots`."""
+        """Prepare to poll the workers with `ask`.
+
+        `own` returns the supervisor's own resource usage. `period` is the interval of `snapshots`,
+        in seconds.
+        """
         self._ask = ask
         self._own = own
         self._period = period
@@ -93,8 +96,9 @@ class Sampler:
         for number, report in enumerate(reports):
             if report is None or self._deaths[number] != deaths[number]:
                 # The worker has died, possibly during this poll. Keep counting its last report
-                # until `lost` takes that over. Otherwise the counters would fall and rise again,
-                # which monitoring would read as a restart followed by traffic.
+                # until the method `lost` moves it into the totals of dead workers. Otherwise the
+                # counters would fall and rise again, which monitoring would read as a restart
+                # followed by traffic.
                 if (last := self._last.get(number)) is not None:
                     tally.add(last.tally.without_gauges())
                     process.add(ProcessUsage(last.process.user, last.process.system))
@@ -142,8 +146,8 @@ class Sampler:
         try:
             return await self.sample()
         except (ProxyError, OSError) as error:
-            # A process without free descriptors can't even read its own usage. Keep sampling,
-            # because all listeners wait for the next sample.
+            # A process without free descriptors can't even read its own usage. Log the error and
+            # keep sampling, because all readers of the statistics wait for the next sample.
             _log.error("no statistics", reason=str(error))
             return None
 

@@ -22,7 +22,10 @@ class SessionTotals:
         self._hostnames = hostnames
         self._ended = StatTotals()
         self._recent: dict[StatKeys, Counts] = {}
-        """Counts of recently ended sessions, by keys, until `_settle` merges them."""
+        """The counts of recently ended sessions, by their vhost, backend and source.
+
+        `_settle` adds them to the totals.
+        """
 
     def ended(self, session: ProxySession, how: Ending) -> None:
         """Count a session that has ended."""
@@ -43,9 +46,9 @@ class SessionTotals:
         together: dict[StatKeys, Counts] = {}
         for session in sessions:
             keys = self._keys(session)
-            # Until a session is admitted, count it only in the gauges. Its keys will still change,
-            # which would make the counters of its first group fall, and monitoring reads a falling
-            # counter as a restart.
+            # Until a session is admitted, count it only in the gauges. It may still move to another
+            # group (vhost or source), which would make the first group's counters fall. Monitoring
+            # reads a falling counter as a restart.
             counts = Counts(paused=int(session.paused), active=1)
             if session.counted is not None:
                 counts = _counts(session)
@@ -60,8 +63,8 @@ class SessionTotals:
     def _settle(self) -> None:
         """Add the recently ended sessions to the totals.
 
-        Each addition updates up to five groups. Most sessions share their keys, so it is cheaper to
-        sum them in `_recent` first.
+        Each addition updates up to five groups. Most sessions have the same vhost, backend and
+        source as others, so it is cheaper to sum such sessions in `_recent` first.
         """
         for keys, counts in self._recent.items():
             self._ended.count(counts, keys)
@@ -70,8 +73,8 @@ class SessionTotals:
     def _keys(self, session: ProxySession) -> StatKeys:
         """Return the keys under which a session is counted.
 
-        An unmapped virtual host is not counted, because clients can make up any number of such
-        names.
+        A virtual host that is not mapped gets no group of its own, because clients can make up any
+        number of such names.
         """
         backend = session.backend
         if session.counted is not None:

@@ -26,7 +26,7 @@ _GAUGES: Final = frozenset(
     }
 )
 _RESERVED: Final = str.maketrans(dict.fromkeys(":|@,=#\n\r", "_"))
-"""Characters that would end a tag or a line early. Names of vhosts may contain them."""
+"""Replaces the characters of a name that would end a statsd tag or line early."""
 
 _log = get_logger("proxy.statsd")
 

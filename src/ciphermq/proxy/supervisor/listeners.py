@@ -1,8 +1,9 @@
 """Listening sockets: the supervisor opens them, and the workers accept from them.
 
 Every worker has its own socket for each listener (SO_REUSEPORT), and the kernel distributes new
-connections. The supervisor keeps all sockets open: connections to a worker that dies wait for the
-next one, and a restart passes the sockets on. So no client is ever refused.
+connections. The supervisor keeps all sockets open: if a worker dies, its new connections wait for
+its replacement, and a restart of the proxy passes the sockets on. So neither event causes a client
+to be refused.
 """
 
 from __future__ import annotations
@@ -100,8 +101,8 @@ def _open(family: socket.AddressFamily, address: Address, *, shared: bool) -> so
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        # Accepted sockets inherit these options, even if they arrive before a worker has set its
-        # own (`endpoint.prepare`).
+        # Accepted sockets inherit these options. Set them here too, because clients can connect
+        # before a worker has set its own options on this socket (`endpoint.prepare`).
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, round(limits.PROXY_STALL_TIMEOUT))
@@ -141,10 +142,11 @@ class ListeningSockets:
         self._open: dict[Listener, list[socket.socket]] = {}
 
     def prepare(self, wanted: Sequence[Listener]) -> dict[Listener, list[socket.socket]]:
-        """Open the sockets that `wanted` still needs; nothing else changes until `settle`.
+        """Open and return the sockets that the listeners in `wanted` still need.
 
-        A listener that only changes its options (TLS, PROXY header) keeps its sockets. If
-        `ListenFailed` is raised, all new sockets have been closed again.
+        They are not used until they are passed to `settle`. A listener that only changes its
+        options (TLS, PROXY header) keeps its sockets. If `ListenFailed` is raised, all new sockets
+        have been closed again.
         """
         by_key = {old.key: old for old in self._open if old not in wanted}
         prepared: dict[Listener, list[socket.socket]] = {}

@@ -1,13 +1,13 @@
-"""The proxy's log: its processes make lines, and one thread writes them.
+"""The proxy's log: each process formats its own lines, and one thread writes them all.
 
 All modules log through `ciphermq._common.telemetry`. A `LogLines` handler in each process turns
 records into text, and workers send theirs to the supervisor in groups. The supervisor's `LogWriter`
 writes all lines to one file and to standard error, in a thread of its own. So a full disk or a
 stuck terminal never delays a session: lines are dropped and counted, and the log reports how many.
 
-Files are named and rotated as in amqpprox: ``PROGRAM_YYYYMMDD_NNNNN.log``, a new one each day (in
-UTC) and each 32 MiB, the oldest removed when all take more than 1 GiB. A line of the file, and one
-on the console::
+Files are named and rotated as in amqpprox: ``PROGRAM_YYYYMMDD_NNNNN.log``, with a new file each day
+(in UTC) and after 32 MiB. The oldest files are removed when all together take more than 1 GiB. Here
+is a line in the file, and the same line on the console::
 
     2026-11-21T02:03:04.567890Z 4711 INFO [vhost] 17: what happened key=value
     INFO [vhost] 17: what happened key=value
@@ -43,7 +43,7 @@ OFF: Final = -1
 """The verbosity that turns a log output off."""
 
 Take = Callable[[bytes, bytes], None]
-"""Receives text for the log file and text for the console."""
+"""A function that receives two texts: the lines for the log file, and those for the console."""
 
 
 PROXY_LOG_DELAY: Final = 0.05
@@ -70,13 +70,13 @@ class LogLines(logging.Handler):
         self.set_levels()
 
     def set_levels(self, *, console: int | None = None, file: int | None = None) -> None:
-        """Set the verbosity of both outputs; `OFF` means no lines."""
+        """Set the verbosity of the console and the log file. None restores the initial value."""
         self._console_level = _level(self._usual[0] if console is None else console)
         self._file_level = _level(self._usual[1] if file is None else file)
         logging.getLogger(ROOT).setLevel(min(self._console_level, self._file_level))
 
     def start(self) -> None:
-        """Handle the records of all modules."""
+        """Install this handler, so that it gets the log records of all CipherMQ modules."""
         root = logging.getLogger(ROOT)
         root.propagate = False
         root.addHandler(self)
@@ -105,7 +105,7 @@ class LogLines(logging.Handler):
             self._console.append(text)
         if not self._due and (to_file or to_console):
             self._due = True
-            # Some libraries log from their own threads.
+            # Use the thread-safe call, because some libraries log from their own threads.
             self._loop.call_soon_threadsafe(self._loop.call_later, PROXY_LOG_DELAY, self.pass_on)
 
     def pass_on(self) -> None:
@@ -157,7 +157,10 @@ def _text(record: logging.LogRecord) -> str:
 
 
 PROXY_LOG_QUEUE: Final = 1024
-"""Batches of log lines that may wait for a slow disk or terminal. More are dropped and counted."""
+"""How many batches of log lines may wait for a slow disk or terminal.
+
+Further lines are dropped and counted.
+"""
 
 PROXY_LOG_STOP: Final = 5.0
 """How long a stopping proxy waits for its log to be written."""
@@ -260,8 +263,8 @@ class _File:
         number = max(numbers, default=-1) + 1
         today = datetime.fromtimestamp(now, UTC).strftime("%Y%m%d")
         path = self._directory / f"{self._program}_{today}_{number:05d}.log"
-        # Another proxy with the same directory may have taken the number just now. Both can share a
-        # file, since every write appends.
+        # Another proxy that logs to the same directory may have just chosen the same file name.
+        # That is harmless, because every write appends.
         self._out = path.open("ab", buffering=0)
         # Set these only after the file is open. If opening fails, the next write must try again.
         self._path = path

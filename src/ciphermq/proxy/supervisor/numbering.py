@@ -7,12 +7,12 @@ from typing import Self
 
 
 class SessionNumbers:
-    """Session numbers: from 1, in the order in which clients connect, across all workers.
+    """Numbers the sessions from 1, in the order in which clients connect, across all workers.
 
-    Operators and scripts use them (``SESSION 1 PAUSE``), so the first client of a new proxy has to
-    be session 1. The workers share one open file, which is never read: moving its offset is atomic
-    for all processes (POSIX, XSH 2.9.7) and takes a microsecond. Asking the supervisor would cost
-    each client a round trip.
+    Operators and scripts use the numbers (``SESSION 1 PAUSE``), so the first client of a new proxy
+    has to be session 1. The counter is the offset of an open file that the workers share and never
+    read. Moving that offset is atomic for all processes (POSIX, XSH 2.9.7) and takes a microsecond.
+    Asking the supervisor would cost each client a round trip.
     """
 
     def __init__(self, descriptor: int, step: int = 1) -> None:

@@ -1,4 +1,4 @@
-"""The operating system's services for the proxy's processes."""
+"""Process-level helpers: the limit on open files, resource usage, the control socket, systemd."""
 
 from __future__ import annotations
 

@@ -82,12 +82,16 @@ class ProxyOptions:
 
 
 PROXY_HANDOVER_NUMBERS: Final = 100_000
-"""How far above the old process's session numbers the new process begins its own. The old process
-still accepts sessions during the handover, and no number may be used twice.
+"""The gap between the old process's session numbers and the new process's, at a restart.
+
+The old process still accepts sessions during the handover, and no number may be used twice.
 """
 
 PROXY_HANDOVER_SPREAD: Final = 30.0
-"""The time over which a replaced proxy closes the sessions that outlast `PROXY_HANDOVER_DRAIN`."""
+"""The time over which an old proxy process closes its last sessions, after a restart.
+
+These are the sessions that are still open after `PROXY_HANDOVER_DRAIN`.
+"""
 
 
 class Supervisor(ControlledProxy):
@@ -114,7 +118,10 @@ class Supervisor(ControlledProxy):
         self._started = asyncio.Event()
         self._ending = asyncio.Event()
         self._end_requested_at: float | None = None
-        """When a signal requested a shutdown. A later signal ends the proxy at once."""
+        """When the first signal asked for a shutdown, or None.
+
+        A further signal ends the proxy at once, unless it follows within `SAME_REQUEST` seconds.
+        """
         self._replaced = False
         self._owns_control = False
         self._sockets = ListeningSockets(options.workers)
@@ -203,7 +210,8 @@ class Supervisor(ControlledProxy):
         self._set_levels()
         await self._workers.start()
         if takeover is not None:
-            # After this, the old process stops accepting, and the takeover can't be undone.
+            # Once `finish` is called, the old process stops accepting clients, and the takeover
+            # can't be undone.
             self._old_process = await takeover.finish()
             control = takeover.control
             self._owns_control = True
@@ -231,7 +239,7 @@ class Supervisor(ControlledProxy):
         self._in_background(when_started)
 
     def _on_hangup(self) -> None:
-        """Reload the configuration; stop if the terminal that started the proxy is closed."""
+        """Handle SIGHUP: reload the configuration, or stop if the proxy's terminal has closed."""
         if not self._options.attended or has_terminal():
             self._on_request(self._reload)
         elif self._end_requested_at is None:
@@ -242,7 +250,8 @@ class Supervisor(ControlledProxy):
         if first is not None and now - first <= SAME_REQUEST:
             return
         if first is not None or (self._ending.is_set() and not self._replaced):
-            # Otherwise the workers would go on draining after this process has ended.
+            # This signal asks to end at once. Kill the workers first, or they would go on serving
+            # their sessions after this process has ended.
             self._workers.kill()
             os.write(2, b"ciphermq-proxy: ended at once\n")
             os._exit(1)
@@ -273,7 +282,8 @@ class Supervisor(ControlledProxy):
         if self._ending.is_set():
             raise ProxyError("The proxy is ending: start it again when it has ended.")
         arguments = [word for word in sys.orig_argv[1:] if word != "--take-over"]
-        # Start it in a new POSIX session, so that it outlives this process's terminal or job.
+        # Start the new process in a POSIX session of its own, so that it outlives this process's
+        # terminal or job.
         return await asyncio.create_subprocess_exec(
             sys.executable, *arguments, "--take-over", start_new_session=True
         )
@@ -282,7 +292,7 @@ class Supervisor(ControlledProxy):
         return messages.Drain(0.0, 0.0, self._timeouts().drain, "the proxy is stopping")
 
     async def _end(self) -> None:
-        """Drain the sessions. `_clean_up` closes everything else."""
+        """Close all sessions gracefully. `_clean_up` closes everything else."""
         question = self._stopping()
         if self._replaced:
             seconds = self._options.handover_drain
@@ -293,8 +303,8 @@ class Supervisor(ControlledProxy):
                 "the proxy was replaced",
             )
         else:
-            # Ask systemd for more time. Otherwise it would kill the proxy during a drain that lasts
-            # longer than TimeoutStopSec.
+            # Ask systemd for more time. Otherwise it would kill the proxy if closing the sessions
+            # takes longer than TimeoutStopSec.
             longest = round((question.close_seconds + 2 * limits.PROXY_WORKER_KILL) * 1e6)
             notify(f"STOPPING=1\nSTATUS=Draining sessions\nEXTEND_TIMEOUT_USEC={longest}")
             self._sockets.close()
@@ -305,8 +315,9 @@ class Supervisor(ControlledProxy):
         if self._replaced:
             cut = _sum(await self._workers.ask_all(lambda _: question, max_wait=max_wait))
             if self._old_process is not None:
-                # The process that this one replaced may still have sessions. The newest process can
-                # reach them only through this one, so stay until they have ended.
+                # This process has been replaced, but the process that it had itself replaced may
+                # still have sessions. The newest process can reach those sessions only through this
+                # one, so stay until they have ended.
                 await self._old_process.ended()
         else:
             cut = _sum(await self._ask_all(question, max_wait))
@@ -464,7 +475,10 @@ class Supervisor(ControlledProxy):
         return state, [self._control.sockets[0].fileno(), *descriptors]
 
     def _on_handover_abort(self) -> None:
-        """Resume after the new process has failed, possibly before it sent `TakeOver`."""
+        """Allow configuration changes again, because the new process has failed to take over.
+
+        It may have failed before it even sent `TakeOver`.
+        """
         if not self._ending.is_set():
             _log.error("the new process has failed, and this proxy continues")
         if self._handing_over:
@@ -484,8 +498,8 @@ class Supervisor(ControlledProxy):
             self._control.close()
         self._sockets.close()
         try:
-            # Stop the workers from accepting before `_ending` is set. RESTART answers as soon as it
-            # is set, and after that answer no client may reach this process.
+            # Stop the workers from accepting before `_ending` is set. The RESTART command answers
+            # as soon as that event is set, and after that answer no client may reach this process.
             await self._workers.ask_all(lambda _: messages.StopAccepting(drain_backlog=False))
         finally:
             self._ending.set()

@@ -77,8 +77,12 @@ class Handover:
         on_taken: Callable[[], Awaitable[None]],
         on_steering: Callable[[Steering], Awaitable[Any]],
     ) -> None:
-        """Each callback handles one step of the new process and returns the answer. `on_abort` is
-        called when the new process fails before `Taken`."""
+        """Listen for a new process, beside the socket `control`.
+
+        `on_take_over` and `on_taken` handle the messages `TakeOver` and `Taken`. `on_steering`
+        handles later commands for the remaining sessions. `on_abort` is called if the new process
+        fails before `Taken`.
+        """
         self._path = handover_path(control)
         self._on_take_over = on_take_over
         self._on_abort = on_abort
@@ -87,8 +91,8 @@ class Handover:
         self._loop = asyncio.get_running_loop()
         self._pipe: MessagePipe | None = None
         self._closed = False
-        # A dead process may have left a socket there. This process owns the control socket, so it
-        # owns this path, too.
+        # A dead process may have left a socket at the handover path. It is safe to remove, because
+        # only the owner of the control socket uses that path.
         self._path.unlink(missing_ok=True)
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._socket.setblocking(False)
@@ -250,8 +254,10 @@ class OldProcess:
         before: SealingSettings | None,
         now: SealingSettings | None,
     ) -> None:
-        """Disconnect the old process's sessions whose sealing rules have changed. The old process
-        can't do all of that itself, because `for_sessions` withholds some settings from it.
+        """Disconnect the old process's sessions whose encryption rules have changed.
+
+        The old process can't always tell which these are, because it is not sent settings that an
+        older version may not know (see `for_sessions`).
         """
         if asked is not None:
             await asked
@@ -293,8 +299,11 @@ async def _ignore(_: Any, __: list[int]) -> None:
 
 
 def for_sessions(change: Change) -> Change | None:
-    """Return the change for the old process, without settings that an older version may not know,
-    or None if nothing remains. The old process needs changes only for its remaining sessions."""
+    """Return `change` as it is sent to the old process after a restart, or None to send nothing.
+
+    Settings that an older version may not know are removed. The old process needs changes only for
+    its remaining sessions.
+    """
     match change:
         case ReplaceAll(configuration):
             sealing = configuration.sealing

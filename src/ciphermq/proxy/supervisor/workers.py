@@ -40,7 +40,10 @@ PROXY_WORKER_START: Final = 30.0
 """Start-up timeout, after which the supervisor restarts a worker. Half a second is usual."""
 
 PROXY_WORKER_PAUSE: Final = 1.0
-"""Delay before restarting a worker that died within `PROXY_WORKER_STEADY` of its start."""
+"""The delay before a worker is restarted, if it died soon after its start.
+
+"Soon" means within `PROXY_WORKER_STEADY`.
+"""
 
 PROXY_WORKER_STEADY: Final = 10.0
 """Uptime after which a worker that dies is restarted without delay."""
@@ -176,8 +179,8 @@ class WorkerPool:
             return await self._on_message(member.number, message)
 
         channel = member.channel = MessagePipe(near, ToSupervisor, handle)
-        # Don't await anything between building `Begin` and sending it. Every change that is not in
-        # its configuration must reach the worker after it.
+        # Don't await anything between building `Begin` and sending it. `Begin` holds the current
+        # configuration, and any later change must reach the worker after `Begin` does.
         begin, descriptors = self._beginning(member.number)
         beginning = channel.ask(begin, descriptors)
         async with asyncio.timeout(PROXY_WORKER_START):

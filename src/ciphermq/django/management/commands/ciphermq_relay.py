@@ -1,4 +1,4 @@
-"""``manage.py ciphermq_relay``: the relay of the project's Outbox."""
+"""``manage.py ciphermq_relay``: sends the messages in the project's Outbox to the broker."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ _EXAMPLE: Final = "shop.tasks.ShopTask.outbox"
 
 
 class RelayCommand(BaseCommand):
-    """Finds the Outbox, and runs its relay."""
+    """The command that finds the project's Outbox and sends its messages to the broker."""
 
     help = "Send the messages of the project's Outbox, until SIGTERM or Ctrl-C."
-    # Some checks need the database, but a relay should wait for it instead of failing.
+    # Skip Django's system checks. Some of them need the database, and if that is down this command
+    # should wait for it instead of failing.
     requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -45,7 +46,7 @@ class RelayCommand(BaseCommand):
 
 
 Command = RelayCommand
-"""The name that Django looks for."""
+"""Django loads a management command by the name `Command`."""
 
 
 def _named(path: str) -> PostgresOutbox:
@@ -61,7 +62,9 @@ def _named(path: str) -> PostgresOutbox:
 
 
 def _only_outbox() -> PostgresOutboxStore:
-    """Find the project's only Outbox. The project's own object is needed, because it has the
+    """Import the project's usual modules, and return the only Outbox that they define.
+
+    A new Outbox object for the same database would not do, because the project's own object has the
     identity and the settings for receipts.
     """
     autodiscover_modules("tasks", "outbox")

@@ -17,7 +17,8 @@ class RunCommand(BaseCommand):
     """Imports a service, and runs it."""
 
     help = "Run a service's handlers and its relay, until SIGTERM or Ctrl-C."
-    # Some checks need the database, but a service should wait for it instead of failing.
+    # Skip Django's system checks. Some of them need the database, and if that is down the service
+    # should wait for it instead of failing.
     requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -38,4 +39,4 @@ class RunCommand(BaseCommand):
 
 
 Command = RunCommand
-"""The name that Django looks for."""
+"""Django loads a management command by the name `Command`."""
