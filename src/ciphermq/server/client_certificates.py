@@ -160,10 +160,11 @@ class MonitoredClient(NamedTuple):
 
 
 def first_expiry_ms(clients: list[MonitoredClient], now_ms: int) -> int | None:
-    """Return the earliest expiry among `clients`, for the alert rules.
+    """Return the earliest expiry among `clients`, for the Prometheus alert rules.
 
-    A certificate that expires within `_ALERT_MS` counts only once it needs renewing. Otherwise
-    certificates that are valid for just a few days would keep the alert firing.
+    The alert fires `_ALERT_MS` before this expiry. A certificate that is valid for just a few days
+    would keep it firing all the time. So a certificate that expires within that time counts only
+    once it needs renewing.
     """
     ends = (
         end_ms

@@ -89,7 +89,7 @@ def has_cluster_extension() -> bool:
 
 
 def check_cluster_extension(settings: ServerSettings) -> None:
-    """Raise `NotInstalled` if the extension is missing, and messages may be in RabbitMQ."""
+    """Raise `NotInstalled` if messages may be in RabbitMQ, but the extension is missing."""
     if has_cluster_extension():
         return
     if settings.engine.kind == "rabbitmq":

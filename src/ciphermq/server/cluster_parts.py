@@ -27,7 +27,7 @@ class ClusterMonitor(Protocol):
         """Return a sentence for each fault that an operator must correct."""
 
     def metrics(self) -> Mapping[str, Values]:
-        """Return values by the names of `ciphermq.server.metrics.FAMILIES`."""
+        """Return the cluster's metrics, keyed by their names in `ciphermq.server.metrics`."""
 
     async def watch(self) -> None:
         """Keep warnings and metrics current, until cancelled."""

@@ -28,9 +28,9 @@ class ConfirmBatcher:
     ) -> None:
         """Create a batcher that calls `on_idle` whenever no frame is left unanswered.
 
-        `held` contains the client's unacked deliveries. While there are any, the client isn't
-        waiting for the CONFIRM, so the CONFIRM may be delayed briefly and go out with the next
-        frame.
+        `held` contains the client's unacked deliveries. A client that still has some is busy, and
+        isn't waiting for the CONFIRM. So the CONFIRM may then be delayed briefly, and go out with
+        the next frame.
         """
         self._connection = connection
         self._kind = kind

@@ -66,7 +66,10 @@ class SentDelivery(msgspec.Struct, frozen=True, gc=False):
 
 
 class ConsumerHandler:
-    """Handles a connection's deliveries. For the engine, it is their `EngineSink` and `owner`."""
+    """Handles a connection's consumers, deliveries and acks.
+
+    The engine sends deliveries to this object (an `EngineSink`), and treats it as their owner.
+    """
 
     def __init__(
         self,
@@ -82,8 +85,9 @@ class ConsumerHandler:
         self._client = client
         self._on_failure = on_failure
         self._held: dict[int, SentDelivery] = {}
-        # A client waits for the CONFIRM of its acks only when it closes a receiver. By then it has
-        # requeued its unacked deliveries, so the CONFIRM is sent without a delay.
+        # While `_held` has unacked deliveries, the CONFIRM of an ack may be delayed briefly. That
+        # does no harm: a client waits for the CONFIRM only when it closes a receiver, and by then
+        # it has requeued its unacked deliveries.
         self._confirms = ConfirmBatcher(connection, ConfirmKind.ACK, on_idle, self._held)
         self._early: defaultdict[int, list[Delivery | Cancelled]] = defaultdict(list)
         self._full = False

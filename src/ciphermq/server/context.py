@@ -90,8 +90,8 @@ class ServerContext:
     transient: TransientQueues
     now_ms: Callable[[], int]
     page_login: Callable[[str], dict[str, str]]
-    """Creates a login on the operators' web page for a client, see
-    `ciphermq.protocol.cmq2.frames.Page`.
+    """Creates a login on the operators' web page for the given client, and returns the page's
+    address and the login token.
     """
     status: Callable[[], dict[str, dict[str, int | float | str]]]
     max_publish_window: int

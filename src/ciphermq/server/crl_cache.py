@@ -95,8 +95,8 @@ def write_set_aside(cache: Path, copies: Sequence[Path], crls: Sequence[Revocati
 
 def postdated_path(cache: Path) -> Path:
     """Return the file for CRLs that are kept but not in use, such as those dated in the future."""
-    # These CRLs need a separate file: if they were in the cache, earlier releases would use them in
-    # place of the valid CRL.
+    # CRLs that are not in use need a separate file. If they were in the cache, earlier releases
+    # would use them in place of the valid CRL.
     return cache.with_name(cache.name + ".postdated")
 
 

@@ -56,8 +56,8 @@ The network fault that cut off RabbitMQ may make these requests fail or hang too
 def end_session(session: ClientSession) -> None:
     """Make a client reconnect, without counting a delivery attempt for its unacked messages."""
     session.drain(_NO_QUEUES)
-    # Close at once, because a client doesn't publish to another server while it waits for a confirm
-    # from this one.
+    # Close at once, and don't wait for the client to leave. A client doesn't publish to another
+    # server while it waits for a confirm from this one.
     session.connection.close(_NO_QUEUES, Unavailable.code)
 
 

@@ -14,7 +14,9 @@ EVERYTHING: Final = ""
 """The name that stands for all key records, for a change that may concern any of them."""
 
 _MAX_NAMES: Final = 1000
-"""With more unread changes than this, all key records are read again."""
+"""If other servers have changed more key records than this, and this server has not read them yet,
+it stops tracking their names and reads all groups' records again.
+"""
 
 
 class UnreadChanges:

@@ -149,8 +149,8 @@ class KeyDirectory:
                 raise AccessRefused(
                     f"{client!r} can only register a key of its own, not this one: {error}"
                 ) from error
-        # Create the inbox first: senders that find a key without an inbox would seal batches in
-        # vain.
+        # Create the inbox before storing the key. Senders that found the key without an inbox would
+        # seal batches that can't be delivered.
         await self._make_inbox(client, client, "your inbox")
         with _refusing("the key record"):
             try:
@@ -182,7 +182,11 @@ class KeyDirectory:
         return await self._catalog.replace_key(client, version, record, expected=stored)
 
     def _supersedes(self, record: bytes, stored: bytes, now_ms: int) -> bool:
-        """Whether `stored` has a lower version than `record`, or is invalid and has another key."""
+        """Whether `record` may replace `stored`, although the catalog refused its version.
+
+        It may if `stored` has a lower version inside, or is no longer valid and was signed by
+        another key.
+        """
         new, old = keyrecord.parse(record), keyrecord.parse(stored)
         if new.record.version > old.record.version:
             return True
@@ -330,8 +334,8 @@ class KeyDirectory:
     async def restore_group_queues(self) -> None:
         """Recreate the queues of groups whose key records survived a loss of the journal.
 
-        A group's owner sees that the broker still has the record, so it would not register the
-        group again.
+        Registering a group would create its queue too. But the group's owner sees that the broker
+        still has the record, and so doesn't register the group again.
         """
         for group in list(self._groups) if self._lost_names.recovering else ():
             if self._engine.queue(group) is None:
@@ -362,7 +366,7 @@ class KeyDirectory:
         return name in self._groups
 
     def group_queue(self, spec: QueueSpec) -> Resource:
-        """Return the queue of a group, as a resource for `access`."""
+        """Describe a group's queue and its members for the access check."""
         registered = self._groups.get(spec.name)
         members = registered.members if registered is not None else frozenset[str]()
         if self.members_unknown(spec.name):

@@ -66,8 +66,8 @@ class _BoundedQueueHandler(QueueHandler):
         """
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
-        # The traceback is formatted here: as an object it would keep the local variables of every
-        # frame, payloads and keys included, in memory as long as the record is in the queue.
+        # Format the traceback now. As an object it would keep the local variables of every frame in
+        # memory, payloads and keys included, for as long as the record is in the queue.
         if record.exc_info and not record.exc_text:
             record.exc_text = logging.Formatter().formatException(record.exc_info)
         record.exc_info = None

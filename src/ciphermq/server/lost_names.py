@@ -90,9 +90,9 @@ class LostNames:
         self._changed = asyncio.Event()
 
     def start(self, directory: Path, *parts: str) -> None:
-        """Compute `store_id`, and load the names to reserve from the data `directory`.
+        """Compute `store_id`, and load the list of names that are reserved after a loss of data.
 
-        `parts` are the ids of the catalog and the journal.
+        `directory` is the data directory. `parts` are the ids of the catalog and the journal.
         """
         self.store_id = sha256(" ".join(("store", *parts)).encode()).hexdigest()[:32] + self._suffix
         self._path = directory / RECOVERY
@@ -107,7 +107,7 @@ class LostNames:
             )
 
     def note_loss(self, loss_id: str) -> None:
-        """Change the suffix of `store_id` (after a ``+``), because queues have lost messages."""
+        """Change `store_id` because queues have lost messages: `loss_id` follows a ``+`` in it."""
         self._suffix = f"+{loss_id}" if loss_id else ""
         self.store_id = self.store_id.partition("+")[0] + self._suffix
 
@@ -187,7 +187,7 @@ class LostNames:
         awaited, info = self._recovery(), self._engine.queue(name)
         if awaited is None or awaited.complete or info is None or info.spec.inbox:
             return
-        # Reserve the name, or another client could take it again at once.
+        # Reserve the name for its rightful owner, or another client could declare it again at once.
         awaited.inboxes[name] = group_owner(name) or name
         for queue in (DEAD_PREFIX + name, name):
             with suppress(NotFound):
@@ -294,7 +294,8 @@ class LostNames:
     def all_names(self) -> NameList:
         """Return the queues and exchanges that exist, and the lost ones that are reserved."""
         if (awaited := self._recovery()) is not None:
-            self._forget_existing(awaited)  # another server may have declared some again
+            # Another server may have declared some of the lost names again.
+            self._forget_existing(awaited)
         names = _copy(awaited) or NameList(complete=True)
         names.since_ms = 0
         for spec in (info.spec for info in self._engine.queues()):

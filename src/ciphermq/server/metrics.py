@@ -35,7 +35,8 @@ from ciphermq.transport.acceptor import ConnectionAcceptor
 from ciphermq.version import __version__
 
 HTTP_METRIC_QUEUES: Final = 10_000  # limit
-"""Maximum queues with metrics by name, since Prometheus retains every series for weeks.
+"""Maximum queues that get metrics under their own name. The limit is needed because Prometheus
+retains every series for weeks. The sums over all queues are not affected.
 
 The sums include all queues.
 """

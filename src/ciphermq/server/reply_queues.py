@@ -40,7 +40,7 @@ class ReplyQueues:
             self._names[source] = None
 
     def keeps(self, queue: str) -> bool:
-        """Whether this is a reply queue that is kept for reuse when its client hands it back."""
+        """Whether this is a reply queue that the server keeps for reuse when it is handed back."""
         return self._reuses and reply_queue_owner(queue) is not None
 
     def keep(self, queue: str) -> None:

@@ -52,8 +52,8 @@ def _read(path: Path) -> dict[str, int] | None:
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:
-        # Don't advise deleting the file. It may be intact, and without it the broker would serve
-        # the restored records.
+        # Don't advise deleting the file. It may be intact, and without it the broker would no
+        # longer withhold the group records from the backup.
         raise StoreError(
             f"{path} can't be read ({error.strerror or error}). Check the disk and the file's "
             "owner, then try again"
@@ -80,8 +80,9 @@ class RestoredGroups:
             try:
                 await in_thread(_write, path, versions)
             except OSError as error:
-                # A broker with a full disk must start. The file still says ``null``, so the next
-                # start treats these records, and any newer ones, as restored.
+                # A broker with a full disk must start. The file still contains ``null``, which
+                # means that all groups count as restored. So the next start treats these records,
+                # and any newer ones, as coming from the backup.
                 _log.warning("the list of restored groups can't be written", reason=str(error))
         self._versions = versions
 

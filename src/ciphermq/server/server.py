@@ -173,7 +173,8 @@ class Server:
             refusals=refusals,
             audit=self.audit,
             # Reply queues are reused in a cluster, where each new queue costs RabbitMQ a Raft
-            # group. We recognise the cluster's engine because it alone has no transient delivery.
+            # group. We recognise the cluster's engine by its lack of transient delivery (messages
+            # that bypass the disk).
             reply_queues=ReplyQueues(self.audit, reuses=not transient.enabled),
             key_services=_key_services(settings),
             crls=crls if takes_crls and settings.tls.crl_path is not None else None,
@@ -312,7 +313,8 @@ class Server:
             if move is not None:
                 await move.start(self._failed)
             if self._sharing is not None:
-                await self._sharing.compare()  # compare again: the engine's start can take minutes
+                # Compare the CRLs again, because the engine's start can take minutes.
+                await self._sharing.compare()
             directory = self._settings.storage.directory
             # Clients learn of a loss of data from a change of the broker's store id. So a restore
             # or repair changes that id, but only with the embedded engine. All servers of a cluster

@@ -50,8 +50,9 @@ from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.version import SOFTWARE
 
 MAX_REQUESTS_IN_FLIGHT: Final = 256
-"""Maximum requests in flight on one connection. Above it the broker reads nothing more from the
-connection until half of them are answered."""
+"""Maximum requests in flight on one connection. At this limit the broker stops reading from the
+connection, until half of the requests are answered.
+"""
 
 
 _MAX_MESSAGE: Final = 4096
@@ -75,7 +76,7 @@ class Session:
         self.connection = connection
         self._context = context
         self.alerts: tuple[str, ...] = ()
-        """The alerts that the client last reported in an ALERTS frame."""
+        """The names of the faults of its own that the client last reported, in an ALERTS frame."""
         self._software = ""
         self._since_ms = context.now_ms()
         self._read_pause = ReadPause(connection.pause_reading, connection.resume_reading)

@@ -93,7 +93,9 @@ class TlsReloader(Reloader):
         self._seen = self._stamps()
         state = load(files, tls_1_2=tls_1_2, renewed=renewed)
         self._of_files = state.verifier
-        """A verifier with only the CRLs that came from `crl_path`."""
+        """A verifier with only the CRLs from the file `crl_path`, and none from clients or other
+        servers.
+        """
         self._cache = cache
         self._copies = copies
         self._on_disk: tuple[RevocationList, ...] = ()
@@ -226,7 +228,8 @@ class TlsReloader(Reloader):
         except Exception as error:  # noqa: BLE001  (whatever it is, the old files work)
             reason = str(error) or repr(error)
             if not (same and self._was_refused_for(reason)):
-                # Certificate and key are two files, so allow a moment for both to be written.
+                # The certificate and its key are two files, and only one may have been replaced so
+                # far. So wait a moment before reporting the failure.
                 await asyncio.sleep(_SETTLE)
                 if await self._changed_meanwhile(stamps):
                     return False

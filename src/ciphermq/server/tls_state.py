@@ -35,8 +35,8 @@ RENEWAL_OVERDUE: Final = 6 * 3600  # limit
 """Seconds without a new CRL after which a broker warns, if certificates renew themselves."""
 
 _TIMER_WAIT: Final = 2 * 3600
-"""Seconds after a server's start in which it doesn't warn of an overdue CRL, because the CA's
-hourly timer may not have reached the server yet.
+"""Seconds after a server's start in which it doesn't warn that a new CRL is overdue. The CA sends
+its CRLs from an hourly timer, which may not have run since the start.
 """
 
 

@@ -58,9 +58,9 @@ A client starts its consumer with its first request, so after this time it must 
 FIRST_TAG: Final = FIRST_TRANSIENT_TAG
 
 _OVERHEAD: Final = limits.KIB
-"""The memory that a waiting batch takes in addition to its sealed bytes."""
+"""The memory that a waiting, non-durable batch takes in addition to its sealed bytes."""
 _SWEEP: Final = 1.0
-"""Seconds between checks of the batches that wait."""
+"""Seconds between checks whether waiting, non-durable batches have expired or can be delivered."""
 
 
 @runtime_checkable

@@ -40,7 +40,7 @@ _log = get_logger("server")
 
 
 class DeadLetterPolicy:
-    """Applies `Action.DEAD_LETTER` and the setting ``access.foreign_dead_letters``."""
+    """Decides by the access rules whether dead letters may go into another client's queue."""
 
     def __init__(self, access: Access, audit: AuditTrail) -> None:
         self._access = access
@@ -55,7 +55,8 @@ class DeadLetterPolicy:
         client = source.owner
         if not client or self._may(client, target):
             return True
-        if target.name == DEAD_PREFIX + source.name:  # the dead letters have no other place
+        # The dead letters have no other queue to go to.
+        if target.name == DEAD_PREFIX + source.name:
             self._report_once(_LEFT_OVER, client, source.name, _resource(target))
             return True
         refuses = self._access.refuses_foreign_dead_letters

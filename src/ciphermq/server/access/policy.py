@@ -151,8 +151,8 @@ RIGHTS: Final[Mapping[tuple[Action, ResourceKind], Right]] = {
     (Action.DELETE, ResourceKind.QUEUE): Right(_MANAGER, ("configure",)),
     (Action.DELETE, ResourceKind.INBOX): Right(_MANAGER, ()),
     (Action.DELETE, ResourceKind.GROUP): Right(_MANAGER, ()),
-    # Binding a queue changes the queue and gives it the exchange's messages, so it needs a right to
-    # both.
+    # Binding a queue changes the queue and gives it the exchange's messages, so the client needs a
+    # right to both the queue and the exchange.
     (Action.BIND, ResourceKind.EXCHANGE): Right(_MANAGER, ("consume", "configure")),
     (Action.BIND, ResourceKind.QUEUE): Right(_MANAGER, ("configure",)),
     (Action.BIND, ResourceKind.INBOX): Right(_MANAGER, ()),
@@ -205,7 +205,7 @@ _OBJECT: Final[Mapping[ResourceKind, str]] = {
     ResourceKind.CLIENT: "broker",
     ResourceKind.BROKER: "broker",
 }
-"""The word that rules use for each kind of resource."""
+"""The word by which access rules name each kind of resource, as in ``queue:NAME``."""
 
 DEFAULT_EXCHANGE: Final = Resource(ResourceKind.DEFAULT_EXCHANGE)
 REVOCATION_LIST: Final = Resource(ResourceKind.REVOCATION_LIST)
@@ -277,7 +277,7 @@ class Access:
     def decide(self, client: str, action: Action, resource: Resource) -> bool:
         """Whether `client` may take `action` on `resource`.
 
-        Cached, since every batch is checked.
+        Decisions are cached, because every published batch is checked.
         """
         return self._decided(client, action, resource).allowed
 
@@ -327,7 +327,7 @@ class Access:
         return self.rule_for(client, action, resource)
 
     def rule_for(self, client: str, action: str, resource: Resource) -> str:
-        """Return the text of a rule that grants `action` and takes no right from `client`."""
+        """Return the text of a rule that would grant `action` without taking other rights away."""
         kind = _OBJECT[resource.kind]
         target = kind if kind == "broker" else f"{kind}:{_lasting_name(resource)}"
         keep = action != "dead-letter" and not self.has_rules(client)
@@ -391,7 +391,7 @@ class Access:
 
 
 def queue_to_declare(name: str, client: str) -> Resource:
-    """Return the resource for a queue to be declared; raise `AccessRefused` if it is reserved."""
+    """Describe a queue to be declared, or raise `AccessRefused` if its name is reserved."""
     if name.startswith(DEAD_PREFIX):
         raise AccessRefused(
             f"{name!r} can't be declared: a dead-letter queue is made with the first dead letter"
@@ -444,7 +444,7 @@ def _is_own_despite_rules(resource: Resource, client: str) -> bool:
 
 
 def _is_of_topic(resource: Resource) -> bool:
-    """Whether the resource is its owner's topic queue, or the dead-letter queue of one."""
+    """Whether this is a subscriber's own queue for a topic, or that queue's dead-letter queue."""
     subscriber = topic_subscriber(resource.name.removeprefix(DEAD_PREFIX))
     return _OBJECT[resource.kind] == "queue" and subscriber == resource.owner
 

@@ -109,7 +109,8 @@ class AccessReloader(Reloader):
         # Read the file now and again after a wait, and accept it only if both reads agree. A
         # half-written file may be valid, but grant fewer or more rights than intended.
         content = await asyncio.to_thread(_content, path)
-        # A SIGHUP during the wait ends it, and is handled by the next check.
+        # If a SIGHUP arrives during the wait, stop here. The next check, which follows at once,
+        # handles the signal.
         with suppress(TimeoutError):
             async with asyncio.timeout(_SETTLE if requested else self._settle_unasked):
                 await self._woken.wait()

@@ -73,8 +73,9 @@ class Assignment:
     def next_delivery(self, queue: Queue, now: int) -> Unacked | None:
         """Deliver a queue's oldest messages to its next consumer; return None if none can go now.
 
-        If the result is None but the queue is still marked busy, the call has stopped after
-        skipping many expired entries. The caller should serve the other queues, then call again.
+        The call may also return None because it has skipped many expired entries. The queue then
+        stays in `BrokerState.busy`, and the caller should serve the other queues before it calls
+        again.
         """
         state = self._state
         if queue.spec.paused:
@@ -126,7 +127,7 @@ class Assignment:
     ) -> list[Unacked]:
         """Deliver the oldest batches to `owner`, until it has `messages` or the queue has no more.
 
-        If `kind` is given, only messages of that extension's kind are delivered, by its rules.
+        If `kind` is given, only that kind of message is delivered. Extensions add such kinds.
         """
         queue, deliveries = self._state.queue(name), self._state.deliveries
         admit(queue, exclusive=False)
@@ -221,8 +222,9 @@ def _part(entry: QueueEntry, ready: int, consumer: Consumer) -> int:
         return max(consumer.most_credit, -(-ready // 4))
     if ready == 1 or sharing < 2:
         return ready
-    # A fair share is computed from all of the queue's messages, including unacked ones. So while
-    # more batches are waiting, the share is large enough for whole batches to be delivered.
+    # A consumer's fair share is the queue's messages divided by its consumers. All of the queue's
+    # messages count, including unacked ones, and not just this batch's. So while more batches are
+    # waiting, the share is large enough for whole batches to be delivered.
     fair = -(-(queue.messages - queue.parked_messages) // sharing)
     cheap = -(-ready * entry.batch.size // SHARED_BYTES)
     shrinking = min(-(-ready // (2 * sharing)), cheap)

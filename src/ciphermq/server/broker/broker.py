@@ -57,8 +57,8 @@ from ciphermq.server.broker.times import Times
 from ciphermq.server.broker.topology import Topology
 
 _SWEEP: Final = 256
-"""Maximum timers of each type that one sweep handles, so that a million timers don't block the
-event loop.
+"""Maximum timers of each type that one call of `sweep` handles, so that a million due timers don't
+block the event loop.
 """
 _SWEEP_CHUNKS: Final = 2048
 """Maximum chunks of large payloads that one call of `sweep` removes, which takes 5 ms."""
@@ -124,7 +124,8 @@ class Broker:
             before := self._stored_chunk(client, header, batch_id, len(sealed))
         ):
             return Accepted(before, before, 0, duplicate=True)
-        # Look for a duplicate first: it is confirmed even if its queue is full or deleted by now.
+        # Check for a duplicate before checking the queues. A duplicate must be confirmed even if
+        # its queue is full or deleted by now.
         known = state.dedup.find(client, batch_id)
         if known is not None:
             return self._duplicate(client, batch_id, known == mark)
@@ -333,7 +334,7 @@ class Broker:
             self._resume(consumer)
 
     def resume(self, owner: object) -> None:
-        """Resume deliveries to the consumers of the connection `owner`, which may be writable."""
+        """Resume deliveries to the consumers of the connection `owner`, which may take more now."""
         for consumer in self.state.deliveries.consumers_of(owner):
             self._resume(consumer)
 
@@ -503,7 +504,7 @@ class Broker:
             self.dead_letters.set_aside(held.entry, bits, detail, now)
 
     def batch_damaged(self, batch: StoredBatch, detail: str, now: int) -> None:
-        """Dead-letter a damaged batch's ready messages. Hold back any that are dead letters."""
+        """Dead-letter a damaged batch's ready messages. Existing dead letters are held back."""
         for entry in batch.all_entries():
             if bits := entry.ready:
                 self.dead_letters.set_aside(entry, bits, detail, now)
@@ -577,7 +578,7 @@ class Broker:
         return ended
 
     def _time_out(self, now: int) -> list[Consumer]:
-        """Take back the overdue deliveries; return the exclusive consumers that this ends."""
+        """Requeue the timed-out deliveries; return the exclusive consumers that this has ended."""
         stalled: dict[Queue, int] = {}  # the tag of each exclusive queue's oldest unacked delivery
         for held in self.state.deliveries.overdue(now, _SWEEP):
             queue = held.entry.queue
@@ -589,8 +590,9 @@ class Broker:
                 queue, next(iter(queue.held))
             )
             self._retries.timed_out(held, now, waited=waited)
-        # End the exclusive consumers that have timed out. Otherwise they would get these messages
-        # again after newer ones, out of order, and a standby would never take over.
+        # End the exclusive consumers that have timed out. Otherwise such a consumer would get the
+        # requeued messages again after newer ones, out of order, and a standby consumer would never
+        # take over.
         ended = [consumer for queue in stalled for consumer in queue.consumers]
         for consumer in ended:
             self._end(consumer, now)
@@ -692,9 +694,10 @@ class Broker:
         as in `StoredBatch`.
         """
         state = self.state
-        # The batch is written as a COPY record, which needs the number of an earlier record as the
-        # batch's sequence number. So we first append an empty ACK, which has no effect but to
-        # provide that number.
+        # A moved batch is written as a COPY record, and such a record needs a sequence number for
+        # its batch. That is normally the number of the record that published the batch, but there
+        # is no such record here. So we first append an empty ACK, which has no effect except to
+        # provide a number.
         seq = state.append(RecordKind.ACK, AckRecord(0, 0, b""))
         batch = state.add_batch(seq, *fields)
         entry = QueueEntry(batch, queue, seq, live, live, history)
@@ -731,7 +734,8 @@ class Broker:
             self.state.append(RecordKind.ATTEMPT, record)
         if self.state.pager is not None:
             self.state.pager.copying.add(batch.seq)
-        # Keep the batches in the order of the log, so that the oldest are found without a search.
+        # Move the batch to the end of the dict, as its copy is at the end of the log. Compaction
+        # relies on this order to find the oldest batches without a search.
         self.state.batches[batch.seq] = self.state.batches.pop(batch.seq)
         return lsn
 

@@ -30,11 +30,11 @@ from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
 
 _STEP: Final = 512
-"""The number of batches that one step collects, which takes about a millisecond."""
+"""The number of batches that a checkpoint saves in one step, which takes about a millisecond."""
 
 
 class SavedBatch(msgspec.Struct, frozen=True, array_like=True):
-    """A batch that a checkpoint saves individually, not in a page with other batches."""
+    """A batch that a checkpoint saves individually, and not in a compact table with others."""
 
     copy: bytes
     """The batch's encoded `CopyRecord`."""
@@ -54,13 +54,15 @@ class SavedState(msgspec.Struct, frozen=True, array_like=True):
     pages: list[tuple[int, list[PageSummary]]]
     """Each queue's id, with a summary of each of its pages (runs of waiting batches on disk)."""
     batches: list[bytes]
-    """The batches that are saved individually and not in pages, see `unpack_batches`."""
+    """The batches that the checkpoint saves individually, in encoded lists that `unpack_batches`
+    decodes.
+    """
     ended: list[tuple[str, int]]
     """The client and id of each large payload that is about to be deleted, because no queue holds
     its message any more.
     """
     seen: list[SavedSlice]
-    """Batches remembered for deduplication."""
+    """The parts of the deduplication table."""
 
 
 _decode_batches: Final = msgspec.msgpack.Decoder(list[tuple[int, SavedBatch]]).decode
@@ -106,7 +108,7 @@ class Collector:
         self._seen: list[SavedSlice] = []
 
     def keep(self, batch: StoredBatch) -> None:
-        """Collect a batch, which is about to change, unless that was done before."""
+        """Save a batch for the checkpoint before it changes, unless it is saved already."""
         if self._left.pop(batch.seq, None) is None:
             return
         if not self._settled and (
@@ -130,7 +132,7 @@ class Collector:
         self._batches.append((batch.seq, saved))
 
     def steps(self) -> Iterator[None]:
-        """Collect everything, a millisecond's work at a time.
+        """Collect the state for the checkpoint, yielding after about a millisecond of work.
 
         Call this only once all records up to `lsn` are on the disk.
         """

@@ -46,7 +46,7 @@ exists.
 DAMAGED = "payload-damaged"
 """The reason for a message whose stored bytes fail their checksum."""
 OTHER = "other"
-"""The counter for all reasons beyond `MAX_DEAD_REASONS`."""
+"""The reason under which dead letters are counted once there are `MAX_DEAD_REASONS` counters."""
 
 DeadLetterGuard = Callable[[QueueSpec, QueueSpec], bool]
 """A function that says whether the first queue's dead letters may go into the second queue."""
@@ -118,7 +118,7 @@ class DeadLetters:
     def move(
         self, entry: QueueEntry, bits: Bitmap, targets: list[Queue], lsn: int, info: DeadInfo
     ) -> None:
-        """Apply a DEAD record."""
+        """Move messages to their dead-letter queues, after the DEAD record `lsn` was appended."""
         for target in targets:
             history = DeliveryHistory(placed_ms=info.at_ms, dead=info)
             self._state.place(entry.batch, target, lsn, bits, history)
@@ -158,7 +158,10 @@ class DeadLetters:
         return [dead]
 
     def _check_capacity(self, target: Queue, batch: StoredBatch, bits: Bitmap) -> None:
-        """Raise `QueueFull` unless the messages fit. A queue holds a batch's bytes only once."""
+        """Raise `QueueFull` unless the messages fit into `target`.
+
+        If the queue already holds other messages of the batch, the batch's bytes don't count again.
+        """
         size = 0 if target.holds(batch) else self._state.size_of(batch)
         target.check_capacity(bits.bit_count(), size)
 
@@ -251,7 +254,7 @@ class DeadLetters:
     def bring_back(
         self, entry: QueueEntry, bits: Bitmap, target: Queue, lsn: int, at_ms: int
     ) -> None:
-        """Apply a REDRIVE record."""
+        """Move dead letters to `target`, after the REDRIVE record `lsn` was appended."""
         self._state.place(entry.batch, target, lsn, bits, DeliveryHistory(placed_ms=at_ms))
         self._state.remove_ready(entry, bits)
 

@@ -64,7 +64,9 @@ the bits that choose a bucket.
 """
 _NUMBER: Final = 0xFFFFFFFF
 _SHORT: Final = 8 * _ENTRY
-"""An index bucket of up to this many bytes isn't searched for entries of expired batches."""
+"""Adding to a bucket of the index first removes its expired entries, but only if the bucket is
+longer than this many bytes.
+"""
 _BUCKET_ENTRIES: Final = 32
 """The approximate number of entries in a bucket of the index when the table is full."""
 
@@ -75,7 +77,7 @@ class SliceStore(Protocol):
     """Stores completed parts of the deduplication table (`Slice` objects) on disk."""
 
     def write(self, data: bytes) -> Ref:
-        """Store a `Slice`. This never fails: data that the disk can't take stays in memory."""
+        """Store a part of the table. This never fails: if the disk is full, it stays in memory."""
 
     def read(self, ref: Ref) -> bytes:
         """Return a stored `Slice`, or raise `Unavailable`, after which the broker must stop."""
@@ -126,8 +128,8 @@ class Dedup:
         self.store: SliceStore | None = None
         """Where parts of the table go on disk, or None if the whole table stays in memory."""
         self._last_read: tuple[Ref | None, list[str], bytes] = (None, [], b"")
-        """The stored slice that was read last. It is cached, because a client that resends its
-        unconfirmed batches needs the same slice many times.
+        """The part of the table that was last read from disk. It is cached, because a client that
+        resends its unconfirmed batches needs the same part many times.
         """
         self.overflow = 0
         """How many batches were forgotten before the window ended, because the table was full."""
@@ -274,7 +276,7 @@ class Dedup:
             self.entries -= 1
 
     def _expire(self) -> int:
-        """Forget the oldest slice; return how many batches it contained."""
+        """Forget the oldest part of the table; return how many batches it contained."""
         slice_ = self._slices.popleft()
         del self._numbered[slice_.number]
         self.entries -= slice_.count
@@ -325,13 +327,14 @@ class Dedup:
         )
 
     def replay(self, record: DedupRecord, lsn: int) -> None:
-        """Restore the remembered batches in a DEDUP record, as a new slice of the table."""
+        """Add the batches that a journal record of the deduplication table lists."""
         slice_ = self._begin(lsn, record.newest_ms)
         for client, packed in record.seen.items():
             for at in range(0, len(packed), _WHOLE):
                 key = packed[at : at + _HALF]
-                # Skip a batch that is known already. Its own record is still in the journal if a
-                # crash interrupted the compaction.
+                # Skip a batch that is known already. That happens if a crash interrupted the
+                # compaction that wrote this record, so that the batch's own record is still in the
+                # journal.
                 if self._locate(client, key) is None:
                     if len(slice_.rows) == _MAX_ROWS * _ROW:
                         slice_ = self._begin(lsn, record.newest_ms)

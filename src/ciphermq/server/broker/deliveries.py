@@ -44,8 +44,8 @@ class ConnectionDeliveries:
     __slots__ = ("consumers", "held", "isolated", "late", "owner", "stalled_on")
 
     def __init__(self, owner: object) -> None:
-        # Keep a reference to the owner, so that no other object gets its id(), which is this
-        # object's key in `Deliveries`.
+        # `Deliveries` stores this object under the owner's id(). Keep a reference to the owner, so
+        # that no other object can get the same id.
         self.owner = owner
         self.consumers: dict[int, Consumer] = {}
         self.held: dict[int, Unacked] = {}
@@ -250,8 +250,8 @@ class Deliveries:
         for held in self.timeouts.due(now, most):
             consumer = held.consumer
             if held.deadline_ms <= now and consumer is not None and held.tag > consumer.settled_tag:
-                # This delivery waited behind an older one, so its timeout runs from when the
-                # consumer was last active.
+                # This delivery has waited at the consumer behind an older one. So its timeout runs
+                # from when the consumer was last active, and not from when it was sent.
                 held.deadline_ms = max(held.deadline_ms, consumer.heard_ms + held.timeout_ms)
             if held.deadline_ms <= now:
                 held.filed_ms = 0
@@ -269,9 +269,10 @@ class Deliveries:
             del connection.late[next(iter(connection.late))]
 
     def forget_late(self, owner: object, tag: int, bits: Bitmap | None) -> None:
-        """Note a nack that arrived after the timeout.
+        """Note a nack for a delivery that has already timed out.
 
-        A later ack of "all remaining messages" must not remove the nacked ones.
+        The consumer may later ack "all remaining messages" of that delivery, and that ack must not
+        remove the nacked ones.
         """
         connection = self._connections.get(id(owner))
         if connection is not None and (found := connection.late.get(tag)) is not None:
@@ -324,7 +325,8 @@ class Deliveries:
         if held.consumer is not None:
             held.consumer.isolated += change
         if not connection.isolated:
-            # Other messages may be delivered to this connection again, from any of its queues.
+            # The connection has no suspected poison message in isolation any more. So other
+            # messages may be delivered to it again, from any of its queues.
             for consumer in connection.consumers.values():
                 self._wake(consumer.queue)
 

@@ -137,7 +137,7 @@ class TopicMatcher:
 
 
 def _enter(node: _Node | None, nodes: dict[_Node, None]) -> None:
-    """Add `node`, and the nodes that "#" reaches from it without a word."""
+    """Add `node` to `nodes`, with the nodes that follow it by "#", which can match no word."""
     while node is not None and node not in nodes:
         nodes[node] = None
         node = node.words.get(_ANY)

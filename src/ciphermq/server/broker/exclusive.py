@@ -16,9 +16,10 @@ from ciphermq.server.broker.queues import Consumer, Queue
 
 
 def admit(queue: Queue, *, exclusive: bool, superseded: Collection[Consumer] = ()) -> None:
-    """Let a consumer or a fetch begin, or raise `Unavailable`.
+    """Check that a consumer or a fetch may begin, or raise `Unavailable`.
 
-    `superseded` are the consumers that the new one replaces, so they don't count as rivals.
+    `superseded` are the consumers that the new one replaces, so they don't count as other
+    consumers.
     """
     if not (exclusive or queue.exclusive):
         return

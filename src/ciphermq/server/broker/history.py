@@ -10,9 +10,9 @@ from ciphermq.protocol.bitmap import Levels
 from ciphermq.protocol.topology import DeadInfo
 
 CRASHES_BEFORE_ISOLATION: Final = 3  # limit
-"""Consumer crashes after which a message is suspected of causing them. Such a poison-message
-candidate is delivered in isolation. The limit is above one, because restarts and bad networks look
-like crashes too.
+"""A message is suspected of crashing its consumers once it was unacked during this many consumer
+crashes. It is then delivered in isolation. The limit is above one, because restarts and bad
+networks look like crashes too.
 """
 
 

@@ -33,7 +33,9 @@ _MAX_REASON_BYTES: Final = 32 * 1024
 reasons are in a RabbitMQ header, which must fit into a frame (128 KiB by default).
 """
 _PART_BYTES: Final = 32
-"""The approximate size of a `DeadPart`, without its reason and detail."""
+"""The approximate size in JSON of one dead-letter reason (a `DeadPart`), not counting the texts of
+its reason and detail.
+"""
 
 
 def merge_siblings(state: BrokerState, entry: QueueEntry) -> None:
@@ -127,7 +129,7 @@ def split_reasons(dead: DeadInfo, bits: Bitmap) -> list[tuple[DeadInfo, Bitmap]]
 
 
 def first_reason(dead: DeadInfo, bits: Bitmap) -> tuple[DeadInfo, Bitmap]:
-    """Return the reason of the first message in `bits`, and all of `bits` with that reason."""
+    """Return the first dead letter's reason, and all messages in `bits` that share it."""
     first = (bits & -bits).bit_length() - 1
     for part in dead.parts:
         if first in part.messages:

@@ -23,7 +23,7 @@ record this name, so the core has to know it to tell the user what to install.
 
 
 class MessageIndex(Protocol):
-    """Finds the messages of an extension's kind in all queues by their ids."""
+    """Finds a message by its id in any queue, for the kind of message that an extension adds."""
 
     def add(self, batch: StoredBatch) -> None:
         """Add a message that the broker has stored."""

@@ -11,7 +11,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 PageRef = tuple[int, int, int, int]
-"""Where a page is stored, in the engine's own format."""
+"""Where a page (a run of waiting batches) is stored on disk. Only the engine interprets the
+numbers.
+"""
 PageRow = tuple[int, int, int, int, int, str, str]
 """A batch's row in a page: ``(seq, id, packed, count, expires ms, sender, routing key)``. The
 values mean the same as in `StoredBatch`.
@@ -19,7 +21,7 @@ values mean the same as in `StoredBatch`.
 
 
 class PageSummary(NamedTuple):
-    """A checkpoint's description of a page. The fields mean the same as in `QueuePage`."""
+    """How a checkpoint describes a run of waiting batches on disk. See `QueuePage` for fields."""
 
     first: int
     last: int
@@ -61,7 +63,7 @@ _decode: Final = msgspec.msgpack.Decoder(_Columns).decode
 
 
 def pack_rows(rows: Sequence[PageRow]) -> bytes:
-    """Encode the rows of a page, which takes less than a microsecond for each row."""
+    """Encode waiting batches for the disk, which takes less than a microsecond for each."""
     seqs, ids, packed, counts, expiries, senders, keys = zip(*rows, strict=True)
     size = len(rows)
     pairs = list(zip(senders, keys, strict=True))

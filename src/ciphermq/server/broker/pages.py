@@ -70,7 +70,7 @@ class PageStore(Protocol):
         """Note that a page is not needed any more, except by checkpoints."""
 
     def is_sparse(self, ref: PageRef) -> bool:
-        """Whether a page should be rewritten, because it keeps a mostly unused file on the disk."""
+        """Whether a page should be moved, because little else in its file is still needed."""
 
     def segment_of(self, place: int) -> int:
         """Return the segment of the journal that contains the bytes at `place`."""
@@ -80,7 +80,7 @@ class PageStore(Protocol):
 
 
 class ChangeObserver(Protocol):
-    """Sees the state of batches before it changes, for a checkpoint."""
+    """Is shown each batch before the batch changes, so that a checkpoint can save its state."""
 
     def keep(self, batch: StoredBatch) -> None:
         """Note the batch's state: it is about to change."""
@@ -102,7 +102,8 @@ class Pager:
         """How many batches are in pages on disk, and not in memory."""
         self.copying: set[int] = set()
         """The sequence numbers of the batches that compaction is copying. Their location in the
-        journal is about to change, so they stay in memory.
+        journal is about to change, so they must not move to pages on disk, which would record the
+        old location.
         """
         self.observer: ChangeObserver | None = None
         self.expiries: TimerWheel[QueuePage] = TimerWheel(
@@ -114,7 +115,7 @@ class Pager:
         self.front = options.resident
         """How many entries at the front of a queue stay in memory."""
         self.most = options.page
-        """How many batches a page has at most."""
+        """How many batches one page on disk holds at most."""
         self.least_filed = 4 * options.page
         """During a replay, how many entries a queue must gain before the next attempt to move
         entries to the disk.
@@ -227,7 +228,7 @@ class Pager:
         self.batches += page.batches
 
     def page_of(self, queue: Queue, rows: Sequence[PageRow]) -> QueuePage:
-        """Store sorted rows as a page, and return the page without adding it to its queue."""
+        """Write sorted batch rows to disk as a page; return it without adding it to its queue."""
         page = QueuePage(queue, rows[0][0], rows[-1][0])
         segment_of, ttl_ms = self.store.segment_of, queue.spec.ttl_ms
         places: dict[int, tuple[int, int]] = {}
@@ -379,7 +380,7 @@ class Pager:
         return self._revive(page.queue, (rows[row],))[0]
 
     def expired(self, until_ms: int, most: int) -> list[QueueEntry]:
-        """Take up to `most` entries that expire by `until_ms` out of the next page that is due."""
+        """Bring up to `most` batches that expire by `until_ms` back from the next due page."""
         found: list[QueueEntry] = []
         for page in self.expiries.due(until_ms, 1):
             rows, ttl_ms, next_ms = self._rows(page), page.queue.spec.ttl_ms, 0
@@ -562,12 +563,12 @@ def _earlier(one_ms: int, other_ms: int) -> int:
 
 
 def _expiry(ttl_ms: int, packed: int, own_ms: int) -> int:
-    """Return when an entry in a page expires, as `QueueEntry.expires_ms` does, or 0 for never."""
+    """Return when a batch on disk expires, as `QueueEntry.expires_ms` does, or 0 for never."""
     return _earlier((packed & TIME) + ttl_ms if ttl_ms else 0, own_ms)
 
 
 def row_of(batch: StoredBatch) -> PageRow:
-    """Return the row that describes a batch in a page."""
+    """Return the tuple that stands for a batch in a page on disk."""
     return (
         batch.seq,
         batch.id,

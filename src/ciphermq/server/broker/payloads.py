@@ -32,7 +32,7 @@ margin is for what sealing adds: each chunk carries a key for each receiver.
 
 
 def most_sealed(most_bytes: int) -> int:
-    """Return how many sealed bytes a payload of `most_bytes` may have."""
+    """Return the largest size that a payload of `most_bytes` may have once it is sealed."""
     return most_bytes + most_bytes // _OVERHEAD_FRACTION
 
 
@@ -130,7 +130,9 @@ class Payloads:
         batch belongs to a large payload.
         """
         self._new: list[_Payload] = []
-        """New payloads, whose idle timeout starts at the next call of `due`."""
+        """Payloads whose queues were just declared. Their idle timeout starts at the next call of
+        `due`.
+        """
         self._open: dict[tuple[str, int], _Payload] = {}
         """Payloads that are still being uploaded. The one that has been idle longest comes first.
         """
@@ -191,7 +193,8 @@ class Payloads:
             return False
         self._open.pop(payload.name, None)
         self._ended.pop(payload.name, None)
-        if payload.chunks:  # the list of chunks is empty during a replay
+        # During a replay the list of chunks is still empty, so there is nothing to remove later.
+        if payload.chunks:
             self._leaving.append(payload.chunks)
         return bool(payload.chunks)
 
@@ -237,7 +240,7 @@ class Payloads:
         return None
 
     def stored(self, batch: StoredBatch, queues: Sequence[Queue], now: int) -> None:
-        """Note a new batch, if it is a large payload's chunk or manifest."""
+        """Note a new batch, if it is a large payload's chunk or the message that stands for it."""
         payload = self._found.get((batch.sender, naming.payload_of_manifest(batch.id)))
         if payload is not None:
             payload.manifest_seq = batch.seq
@@ -282,7 +285,7 @@ class Payloads:
             self._ended[payload.name] = payload
 
     def hold(self, queue: str) -> None:
-        """Retain a payload, because another engine still has a message that stands for it."""
+        """Keep a payload, because another engine still has a message that stands for it."""
         if (name := naming.parse_queue(queue)) is not None:
             self._held[name] += 1
 
@@ -328,7 +331,7 @@ class Payloads:
         self._ended.update((name, self._found[name]) for name in names if name in self._found)
 
     def recovered(self, batches: Iterable[StoredBatch]) -> None:
-        """After a replay of the journal, work out each payload's chunks and manifests again."""
+        """After a replay of the journal, find the chunks and messages of each large payload."""
         if not self._found:
             return
         for payload in self._found.values():

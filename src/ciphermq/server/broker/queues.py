@@ -89,7 +89,9 @@ class Queue:
         """The number of the consumer that got the last delivery, or 0 if there is none."""
         self.consumers: ConsumerRotation[Consumer] = ConsumerRotation()
         self.exclusive = False
-        """Whether the queue's consumer and unacked deliveries, if it has any, are exclusive."""
+        """Whether the queue's current consumer is exclusive. This also applies after that consumer
+        has ended, for as long as its deliveries are unacked.
+        """
         self.held: dict[int, Unacked] = {}
         """The unacked deliveries, by tag."""
         self.parked: dict[QueueEntry, dict[int, Bitmap]] = {}
@@ -103,7 +105,9 @@ class Queue:
         self.delayed = 0
         """How many of the held-back messages were sent with a delay and are not due yet."""
         self.sealed: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
-        """The sealed batches that are ready. Only these can move to pages on disk."""
+        """The sealed batches that are ready for delivery. Messages of an extension's kind are kept
+        separately, and can't move to the disk when the queue is long.
+        """
         self._foreign: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
 
     @property
@@ -149,7 +153,8 @@ class Queue:
                 f"{spec.max_messages} messages and the batch has {messages}; receive some or "
                 "raise its max_messages"
             )
-        # Compare here first, to save a function call for each batch.
+        # `check_bytes` makes the same comparison. Making it here first saves a function call for
+        # each batch that fits.
         if size and self.bytes + size > spec.max_bytes:
             self.check_bytes(self.bytes, size)
 
@@ -204,7 +209,7 @@ class Queue:
         return self._dead_entries.get(broker_id >> INDEX_BITS, ())
 
     def count_page(self, page: QueuePage, sign: int) -> None:
-        """Add or subtract the batches of a page, without reading it."""
+        """Add the batches of a page on disk to the queue's counts, or subtract if `sign` is -1."""
         self.batches += sign * page.batches
         self.messages += sign * page.messages
         self.bytes += sign * page.size
@@ -281,9 +286,10 @@ class Queue:
         return first
 
     def unpark(self, entry: QueueEntry, bits: Bitmap) -> list[int]:
-        """Stop holding back any of the messages in `bits` that `park` has held back.
+        """Stop holding back the messages `bits` from delivery, as far as they were held back.
 
-        Returns the `until_ms` values that no message of the entry waits for any more.
+        Returns the `until_ms` values that no message of the entry waits for any more, so that the
+        caller can cancel their timers.
         """
         parked = self.parked.get(entry, {})
         over = []
@@ -416,14 +422,18 @@ class QueuePage:
     def __init__(self, queue: Queue, first: int, last: int) -> None:
         self.queue = queue
         self.first = first
-        """The `pos` of the page's first batch. The pages of a queue don't overlap."""
+        """The queue position of the page's first batch. The pages of a queue don't overlap."""
         self.last = last
         self.batches = self.messages = self.size = 0
         """How many batches, messages and sealed bytes are still in the page."""
         self.gone = 0
-        """A bitmap of the page's rows whose batches were taken back into memory one by one."""
+        """A bitmap of the batches that have left this page one by one. The page on disk never
+        changes, so their rows are still there.
+        """
         self.sealing_span: tuple[int, int] | None = None
-        """The cached result of `Pager.sealing_span`."""
+        """When the page's oldest and newest batches were sealed, or None if `Pager.sealing_span`
+        has not computed that yet.
+        """
         self.since_ms = 0
         """When the first of the page's batches came into the queue."""
         self.expires_ms = 0
@@ -500,7 +510,9 @@ once, so that all entries share these integers.
 VERSION_SHIFT: Final = 76
 """The position of the version in a UUID (RFC 9562 section 4.2)."""
 FOREIGN_VERSION: Final = 8
-"""The UUID version in the ids of an extension's messages; a sealed batch's id has version 7."""
+"""The UUID version in the ids of the messages that an extension adds. A sealed batch's id has
+version 7.
+"""
 
 
 class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
@@ -528,7 +540,7 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     @property
     def foreign(self) -> bool:
-        """Whether this is a message of an extension's kind, and not a sealed batch."""
+        """Whether this is not a sealed batch, but a kind of message that an extension adds."""
         return self.id >> VERSION_SHIFT & 0xF == FOREIGN_VERSION
 
     @property
@@ -687,8 +699,9 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
         return bitmap.by_level(self.history.attempts if self.history else {}, bits)
 
 
-# Credit counts messages. A batch is delivered while credit is above zero, so a consumer may exceed
-# its credit by less than one batch; its credit is negative then.
+# A consumer's credit is the number of further messages that it will take. A whole batch is
+# delivered as long as the credit is above zero. So a consumer may exceed its credit by less than
+# one batch, and its credit is then negative.
 
 
 class ConsumerSink(Protocol):
@@ -750,7 +763,9 @@ class Consumer:
         """Identifies a receiver: the same on all of its connections. Empty if unknown."""
         self.sink = sink
         self.foreign = foreign
-        """Whether the consumer takes only an extension's kind of message, and no sealed batches."""
+        """Whether the consumer takes no sealed batches, but only the kind of message that an
+        extension adds.
+        """
         self.untimed = False
         """Whether the consumer's deliveries have no ack timeout."""
         self.free_redeliveries = False

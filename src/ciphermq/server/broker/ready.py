@@ -31,7 +31,9 @@ from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar
 from ciphermq.protocol.bitmap import Bitmap
 
 _SWEEP_FROM: Final = 64
-"""How many entries must be stale (no longer ready) before the stale entries are removed."""
+"""An entry that expires or is removed stays in the ready queue as a stale entry, and is skipped
+later. A clean-up is considered only once more than this many entries are stale.
+"""
 
 
 class OrderedEntry(Protocol):
@@ -78,9 +80,9 @@ class ReadyQueue(Generic[E, P]):
         a long queue it is a second one, whose entries come after all pages on disk.
         """
         self.most = sys.maxsize
-        """The number of `newest` entries at which they begin to move to pages on disk."""
+        """When the deque `newest` has this many entries, they begin to move to pages on disk."""
         self.pageable = False
-        """Whether entries may go into pages."""
+        """Whether this queue's entries may move to the disk when the queue is long."""
         self.read: Callable[[P], list[E]] = _no_pages
         """The function that reads a page's entries into memory and frees the stored page."""
         self._edge = 0
@@ -196,17 +198,17 @@ class ReadyQueue(Generic[E, P]):
 
     @property
     def divided(self) -> bool:
-        """Whether the `newest` entries are in a separate deque from the oldest entries."""
+        """Whether new entries go into a second deque (`newest`), as they do in a long queue."""
         return self.newest is not self._fresh
 
     def divide(self) -> None:
-        """Start a separate deque for new entries, so that they can go into pages."""
+        """Start a second deque for new entries, from which they can move to the disk."""
         self._edge = self._fresh[-1].pos + 1 if self._fresh else 0
         self.newest = deque()
         self._update_boundary()
 
     def keep(self, entries: list[E]) -> None:
-        """Take back `entries`, which were removed from `newest` but can't go into a page."""
+        """Keep `entries` in memory. They were taken from `newest`, but can't move to the disk."""
         if not self.pages:
             self._fresh.extend(entries)
             self._edge = entries[-1].pos + 1

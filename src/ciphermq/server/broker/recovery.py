@@ -40,8 +40,8 @@ from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
 
 CONTRADICTIONS: Final = (*UNDECODABLE, LookupError, ArithmeticError, struct.error)
-"""The exceptions that are raised when stored data has a correct checksum, but content that no
-broker would write.
+"""The exceptions that a replay raises if stored data has a correct checksum, but contains something
+that no broker would write.
 """
 
 Step = Callable[[int, bytes, int, int], None]
@@ -94,7 +94,11 @@ class Recovery:
         }
 
     def begin(self, now: int) -> None:
-        """Start a replay. Batches older than the deduplication window won't be deduplicated."""
+        """Start a replay.
+
+        Batches that were published before the deduplication window are not added to the
+        deduplication table.
+        """
         self._forget_before = now - self._state.bounds.dedup_window_ms
         if self._state.pager is not None:
             self._most_replayed = self._state.pager.most_replayed
@@ -473,7 +477,7 @@ def _copied(entry: QueueEntry, count: int) -> CopiedEntry:
 
 
 def delayed_until(due_ms: int) -> DeliveryHistory:
-    """Return the history of an entry that is not delivered before `due_ms`.
+    """Return the `DeliveryHistory` for a new entry that is not delivered before `due_ms`.
 
     The queue's time to live also counts from that time.
     """

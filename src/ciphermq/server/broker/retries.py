@@ -59,7 +59,7 @@ def _receiver(consumer: Consumer) -> tuple[str, str]:
 
 
 def _alone(held: Unacked) -> bool:
-    """Whether the delivery has a single message, which must then be the one at fault."""
+    """Whether the delivery has only one message, so that a failure must be that message's."""
     return held.bits.bit_count() == 1
 
 
@@ -110,7 +110,7 @@ class Retries:
         self._state.check_expiry(entry, now)
 
     def crashed(self, held: Unacked, now: int) -> None:
-        """Take back a delivery whose connection broke, perhaps because of one of its messages."""
+        """Requeue a delivery whose connection broke, perhaps because of one of its messages."""
         entry, bits, consumer = held.entry, held.bits, held.consumer
         if held.candidates and _alone(held):
             crashes = max(bitmap.by_level(entry.crashes, bits)) + 1
@@ -161,9 +161,10 @@ class Retries:
             self._state.put_back(entry, left, now)  # no back-off: the timeout was delay enough
 
     def _count_crash(self, held: Unacked, now: int) -> None:
-        """Count a crash for each message of a delivery, since any of them may be at fault.
+        """Count a consumer crash for each message of a delivery, since any may be at fault.
 
-        A crash is not an attempt, but after several the messages are delivered in isolation.
+        A crash doesn't count as a delivery attempt. But after several crashes, the messages are
+        delivered in isolation.
         """
         entry, bits = held.entry, held.bits
         self._state.deliveries.take_back(held, bits)

@@ -79,7 +79,7 @@ class ConsumerRotation(Generic[C]):
 
     @property
     def sharing(self) -> int:
-        """How many consumers share the sealed batches."""
+        """How many consumers take sealed batches, and so share them among each other."""
         return len(self._consumers) - self._foreign
 
     def next(self, *, foreign: bool, eligible: Callable[[C], bool] | None = None) -> C | None:

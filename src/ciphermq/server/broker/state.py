@@ -199,10 +199,10 @@ class BrokerState:
         expires_ms: int,
         packed: int,
     ) -> StoredBatch:
-        """Add a batch that is in no queue yet. Its names are interned: many batches share them.
+        """Add a batch that is in no queue yet.
 
-        Raises `NotInstalled` for a message whose kind needs an extension that is missing, and adds
-        nothing.
+        The sender and the routing key are interned, because many batches share them. For a message
+        whose kind needs a missing extension, this raises `NotInstalled` and adds nothing.
         """
         batch = StoredBatch(
             seq, batch_id, sys.intern(sender), sys.intern(routing_key), count, expires_ms, packed
@@ -252,7 +252,7 @@ class BrokerState:
         return entry
 
     def delay(self, entry: QueueEntry) -> None:
-        """Hold back all messages of an entry that is in no ready queue, until they are due."""
+        """Hold back all messages of an entry until they are due."""
         entry.held = entry.live
         entry.queue.park(entry, entry.live, UNTIL_DUE)
         self.delays.add(entry.due_ms, entry)
@@ -270,7 +270,8 @@ class BrokerState:
     def remove(self, entry: QueueEntry, bits: Bitmap) -> bool:
         """Remove messages from an entry. None of them may be unacked.
 
-        Returns whether the entry is empty now. When its last entry is empty, the batch is finished.
+        Returns whether the entry is empty now. When a batch's last entry is empty, the batch is
+        forgotten.
         """
         if self.observer is not None:
             self.observer.keep(entry.batch)
@@ -299,7 +300,7 @@ class BrokerState:
             entry.queue.note_stale(entry)
 
     def merge(self, entry: QueueEntry, others: Iterable[QueueEntry], dead: DeadInfo | None) -> None:
-        """Apply a MERGE record. All messages of these entries are ready."""
+        """Move all messages of the entries `others` into `entry`. They must all be ready."""
         if self.observer is not None:
             self.observer.keep(entry.batch)
         if entry.history is not None:
@@ -336,7 +337,8 @@ class BrokerState:
 
     def wake(self, queue: Queue) -> None:
         """Add the queue to `busy`, to be served soon, if any of its consumers may take messages."""
-        if queue.consumers.round or queue.consumers.foreign_round:  # `waits`, inlined for speed
+        # `consumers.waits`, inlined for speed.
+        if queue.consumers.round or queue.consumers.foreign_round:
             self.busy[queue] = None
 
     def append(self, kind: RecordKind, body: object) -> int:

@@ -47,7 +47,7 @@ def _merged(earlier: list[_TakenOver], new: list[_TakenOver]) -> list[_TakenOver
 
 
 class SupersededConsumers:
-    """Remembers what superseded consumers had unacked, until their connections end."""
+    """Remembers what replaced consumers had unacked, until their connections end."""
 
     def __init__(self, state: BrokerState, dead_letters: DeadLetters) -> None:
         self._state = state
@@ -58,7 +58,7 @@ class SupersededConsumers:
         """
 
     def note(self, consumer: Consumer, now: int) -> None:
-        """Remember a consumer's unacked deliveries, because another receiver is superseding it."""
+        """Remember a consumer's unacked deliveries, because another receiver is replacing it."""
         deliveries, taken_over = self._state.deliveries, []
         for held in deliveries.blamed(consumer.sink.owner):
             if held.consumer is not consumer:
@@ -80,7 +80,7 @@ class SupersededConsumers:
             self._taken_over[owner] = _merged(self._taken_over.get(owner, []), taken_over)
 
     def ended(self, owner: object, *, lost: bool) -> None:
-        """Note that a connection has ended. If it was `lost`, count the crash."""
+        """Note that a connection has ended. If it broke, count a crash for what it had unacked."""
         taken_over = self._taken_over.pop(id(owner), [])
         for entry, bits, was_isolated in taken_over if lost else ():
             for before, those in bitmap.by_level(entry.crashes, bits & entry.live).items():

@@ -19,7 +19,7 @@ class Times(NamedTuple):
     trusted_offset: int = 0
     expiry_paused: bool = False
     agreed_offset: int = 0
-    """The value that `day_offset` had when a client's clock last agreed with the broker's."""
+    """The offset of the time of day when a client's clock last agreed with the broker's."""
 
     @property
     def confirmed(self) -> bool:

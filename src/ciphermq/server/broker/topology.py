@@ -105,7 +105,7 @@ class Topology:
         return queue
 
     def add_queue(self, queue_id: int, spec: QueueSpec) -> Queue:
-        """Apply a DECLARE_QUEUE record."""
+        """Add a queue to the state in memory. Its DECLARE_QUEUE record exists already."""
         state = self._state
         queue = Queue(queue_id, spec)
         state.queues[spec.name] = queue
@@ -126,7 +126,7 @@ class Topology:
         return queue
 
     def change_queue(self, queue: Queue, spec: QueueSpec, entries: Iterable[QueueEntry]) -> None:
-        """Apply an UPDATE_QUEUE record.
+        """Change a queue's settings in memory. The journal record for that exists already.
 
         `entries` must be all of the queue's entries that are in memory.
         """
@@ -160,7 +160,7 @@ class Topology:
         return lost, consumers
 
     def remove_queue(self, queue: Queue) -> None:
-        """Apply a DELETE_QUEUE record."""
+        """Remove a queue from the state in memory, without writing a journal record."""
         state = self._state
         for consumer in queue.consumers:
             state.deliveries.remove_consumer(consumer)
@@ -206,7 +206,7 @@ class Topology:
         return True
 
     def add_exchange(self, spec: ExchangeSpec) -> None:
-        """Apply a DECLARE_EXCHANGE record."""
+        """Add an exchange to the state in memory, without writing a journal record."""
         self._state.exchanges[spec.name] = Exchange(spec)
         self._state.forget_routes()
 
@@ -221,7 +221,7 @@ class Topology:
         self.remove_exchange(exchange)
 
     def remove_exchange(self, exchange: Exchange) -> None:
-        """Apply a DELETE_EXCHANGE record."""
+        """Remove an exchange from the state in memory, without writing a journal record."""
         self._state.bindings -= len(exchange.bindings)
         del self._state.exchanges[exchange.spec.name]
         self._state.forget_routes()
@@ -249,7 +249,7 @@ class Topology:
         return True
 
     def add_binding(self, exchange: Exchange, binding: Binding) -> None:
-        """Apply a BIND record."""
+        """Add a binding to the state in memory, without writing a journal record."""
         exchange.bind(binding)
         self._state.bindings += 1
         self._state.forget_routes()
@@ -266,7 +266,7 @@ class Topology:
         self.remove_binding(exchange, binding)
 
     def remove_binding(self, exchange: Exchange, binding: Binding) -> None:
-        """Apply an UNBIND record."""
+        """Remove a binding from the state in memory, without writing a journal record."""
         exchange.unbind(binding)
         self._state.bindings -= 1
         self._state.forget_routes()

@@ -47,7 +47,7 @@ _KEY_TEXT: Final = re.compile(r"\s*([0-9a-fA-F]{64})\s*", re.ASCII)
 
 
 class AtRestKey:
-    """The at-rest key, which encrypts and decrypts records. It is never printed."""
+    """The key that encrypts the catalog's key records at rest. It is never printed."""
 
     def __init__(self, key: bytes, *, derived: bool = False) -> None:
         """Wrap a raw key.

@@ -60,7 +60,7 @@ def _at_rest_key(settings: ServerSettings, path: Path, make: bool) -> AtRestKey:
 
 
 def _token(section: TokenSection) -> Unwrap:
-    """Return a function that decrypts a file with the token; it is called once, at the start."""
+    """Return a function that decrypts a file with the hardware token."""
 
     def unwrap(path: Path) -> bytes:
         from ciphermq.crypto.keystore.pkcs11 import pin, wrapping

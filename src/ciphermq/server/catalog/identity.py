@@ -79,7 +79,8 @@ def read_sqlite(path: Path) -> CatalogIdentity | None:
         except sqlite3.Error as error:
             if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_READONLY:
                 raise
-        # A crash has interrupted a transaction. Only a writable connection can roll it back.
+        # The read-only connection failed because a crash has left an unfinished transaction, which
+        # only a writable connection can roll back.
         return _read_file(path, "rw")
     except (sqlite3.Error, OSError) as error:
         code = getattr(error, "sqlite_errorcode", 0)

@@ -53,7 +53,7 @@ class PendingRows(NamedTuple):
 
     @property
     def rows(self) -> int:
-        """The number of rows of both kinds."""
+        """The number of rows, for batches and for 1.x messages together."""
         return len(self.batches) + len(self.messages)
 
 

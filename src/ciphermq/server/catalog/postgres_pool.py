@@ -49,7 +49,7 @@ _BROKEN: Final = (
     asyncpg.InterfaceError,
     asyncpg.InternalClientError,
 )
-"""Errors that mean one connection is broken. A new connection may still work."""
+"""Errors which mean that one connection is broken. A new connection may still work."""
 
 # Settings for our database sessions. Every statement of the catalog selects at most a few thousand
 # rows by key, and passes the keys as arrays. The planner has poor estimates for arrays, and would
@@ -61,7 +61,7 @@ _SESSION: Final = {
     # The settings above add a huge estimated cost to any unavoidable scan, which would make
     # PostgreSQL JIT-compile the statement each time.
     "jit": "off",
-    # Set regardless of the server's default, because confirmed data must survive a crash.
+    # Set this regardless of the database's default, because a confirmed write must survive a crash.
     "synchronous_commit": "on",
 }
 _SET_LOCAL: Final = "".join(f"SET LOCAL {name} = {value};" for name, value in _SESSION.items())

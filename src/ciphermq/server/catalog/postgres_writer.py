@@ -36,8 +36,8 @@ _log = get_logger("catalog")
 _PRUNE_ROWS: Final = 5_000
 _WRITER_SIZE: Final = 16
 _LOG_EVERY: Final = 1000
-"""After the first rejected row, only one in this many is logged, since a malicious client can cause
-many.
+"""When the database rejects rows, the first is logged, and then only one in this many, since a
+malicious client can cause many rejections.
 """
 
 _ROW_ERRORS: Final = (
@@ -213,7 +213,7 @@ class MetadataWriter:
         self._attempted = False
 
     def _isolate_bad_row(self, group: PendingRows, error: Exception) -> None:
-        """Bisect a group with a rejected row, so that the other rows can be written."""
+        """Halve a group of rows in which one was rejected, so that the others can be written."""
         if group.rows > 1:
             self._unwritten.extendleft(reversed(_halves(group)))
             return

@@ -35,10 +35,10 @@ class RenewalRow(NamedTuple):
 
     holder: str
     request: bytes = b""
-    """The holder's last request, until it is answered."""
+    """The last renewal request of the client or server, until the CA has answered it."""
     answer: bytes = b""
     refusal: str = ""
-    """Why the CA last refused the holder's request."""
+    """Why the CA last refused this client's or server's request."""
 
 
 class RenewalTable(ABC):
@@ -49,7 +49,7 @@ class RenewalTable(ABC):
         """Run a statement durably, and return its rows."""
 
     async def get(self, holder: str) -> RenewalRow:
-        """Return the holder's row, which may be empty."""
+        """Return the renewal state of the client or server `holder`, which may be empty."""
         rows = await self._run(f"{_SELECT} WHERE holder = $1", holder)
         return RenewalRow(*rows[0]) if rows else RenewalRow(holder)
 

@@ -294,8 +294,8 @@ class SqliteCatalog(MetadataNotes):
             self._serve(connection)
 
     def _open(self) -> sqlite3.Connection:
-        # Create the file here, because SQLite would use the umask's mode. The write-ahead log gets
-        # the same mode.
+        # Create the file ourselves with mode 0600, because SQLite would let the umask decide.
+        # SQLite gives its write-ahead log the same mode as this file.
         os.close(ownership.open_file(self._path, os.O_RDWR, 0o600))
         connection = sqlite3.connect(
             self._path, isolation_level=None, timeout=_BUSY_TIMEOUT_MS / 1000

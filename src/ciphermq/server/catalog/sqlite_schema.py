@@ -120,7 +120,7 @@ def migrate(connection: sqlite3.Connection) -> None:
             "it was written by a newer CipherMQ"
         )
     for step in range(found, VERSION):
-        # One transaction, so that a crash leaves the previous version intact.
+        # Run each step in one transaction, so that a crash leaves the previous version intact.
         connection.executescript(
             f"BEGIN IMMEDIATE; {_STEPS[step]}; PRAGMA user_version = {step + 1}; COMMIT;"
         )

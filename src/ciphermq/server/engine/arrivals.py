@@ -55,7 +55,7 @@ class Arrivals:
         """How many publishes may proceed, but have not been resumed by the event loop yet."""
 
     def __bool__(self) -> bool:
-        """Whether publishes have to call `wait`, even if only to keep their order."""
+        """Whether publishes must go through `wait`, for older messages or to keep their order."""
         return bool(self._left or self._refused or self._going)
 
     # --- for what moves the messages ----------------------------------------------------------
@@ -128,7 +128,7 @@ class Arrivals:
             self._going -= 1
 
     def _may_go(self, client: str, queues: frozenset[str], before: Iterable[_HeldPublish]) -> bool:
-        """Whether a publish need not wait for older messages or its client's earlier publishes."""
+        """Whether a publish has no older messages or earlier publishes to wait for."""
         return self._left.keys().isdisjoint(queues) and not any(
             each.client == client and each.queues & queues for each in before
         )

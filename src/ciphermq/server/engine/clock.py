@@ -27,8 +27,8 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.server.broker.times import Times
 
 _MIN_JUMP_MS: Final = 500
-"""A smaller difference between the system's clock and the monotonic clock doesn't count as a jump.
-NTP makes such corrections gradually, and to both clocks alike.
+"""The system's clock has jumped if it has moved by more than this many ms against the monotonic
+clock. NTP makes smaller corrections gradually, and to both clocks alike.
 """
 _LOCAL_JUMP_MS: Final = 7 * limits.DAY * 1000
 """The largest forward jump of the clock that a client on the broker's own machine can confirm. Such
@@ -106,7 +106,7 @@ class BrokerClock:
         return Times(self.offset_ms, trusted_ms, self.expiry_paused, self._agreed_ms)
 
     def retention(self) -> int:
-        """Return the time against which old records are checked for deletion."""
+        """Return the time by which the age of stored data is judged before it is deleted."""
         return min(self.steady(), self.trusted())
 
     # --- changes ------------------------------------------------------------------------------
@@ -134,7 +134,9 @@ class BrokerClock:
         """Follow the system's clock if it has jumped."""
         before, system, awake, after = self.steady(), self._system(), self._awake(), self.steady()
         if after - before > _MIN_JUMP_MS // 2:
-            return  # The process was paused between the readings, which would look like a jump.
+            # The process was paused between the clock readings. That would look like a jump, so
+            # wait for the next check.
+            return
         suspended_ms = after - awake - self._suspended_ms
         if suspended_ms > _MIN_JUMP_MS:
             self._suspended_ms += suspended_ms

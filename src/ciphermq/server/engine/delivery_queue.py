@@ -106,7 +106,7 @@ class DeliveryQueue:
         while waiting and waiting[0].result is not None:
             first = waiting.popleft()
             self._ahead -= first.held.entry.batch.size
-            # The delivery may have been taken back while its bytes were read.
+            # The delivery may have timed out or been requeued while its bytes were read.
             if not first.held.bits:
                 continue
             if isinstance(first.result, PayloadDamaged):

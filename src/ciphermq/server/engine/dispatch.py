@@ -110,14 +110,14 @@ class Dispatch:
 
     def _run(self) -> None:
         self._awake = False
-        # After a failure of the journal no ack could be recorded, so nothing is delivered.
+        # Deliver nothing after the journal has failed, because no ack could be recorded.
         if self._stopped or self._store.failure is not None:
             return
         try:
             if self._broker.state.busy:
                 self._deliver_ready()
         except Unavailable:
-            # The journal has just failed, and reports that itself.
+            # The journal has just failed. It reports that through its own callback.
             return
         at_ms = self._broker.next_deadline()
         if at_ms is not None and (self._timer is None or at_ms < self._timer_at):

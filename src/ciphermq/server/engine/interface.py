@@ -44,8 +44,8 @@ class Guarantees(msgspec.Struct, frozen=True):
     place in the queue, and not to the end.
     """
     counts: bool = True
-    """Whether a queue's counts are exact. If not, a waiting batch counts as one message, and the
-    counts lag a moment.
+    """Whether a queue's counts are exact. If not, each waiting batch counts as one message, and the
+    counts may be slightly out of date.
     """
     exclusive: bool = False
     """Whether a consumer can have a queue to itself. When that consumer ends, its successor gets
@@ -135,7 +135,9 @@ class QueueState(msgspec.Struct, frozen=True):
     """Why the messages are waiting, as text. Empty if nothing holds them up."""
     consumers: list[ConsumerState]
     retried: int = 0
-    """How many of the messages that count as ready wait for another delivery attempt."""
+    """How many of the queue's ready messages are really waiting for a retry, and can't be delivered
+    yet.
+    """
     siblings: int = 0
     """How many more entries than batches the queue has. An entry is the part of a batch that was
     put into the queue at one time. A batch has several entries if its messages were rejected or
@@ -181,7 +183,7 @@ class EngineSink(Protocol):
 
     def deliver(self, delivery: Delivery) -> None: ...
     def cancelled(self, consumer: int, reason: str, code: str) -> None:
-        """Tell the consumer that it was ended by something other than its own `cancel`."""
+        """Tell a consumer that the engine has ended it, although it did not ask for that."""
 
 
 class Engine(Protocol):
@@ -195,7 +197,7 @@ class Engine(Protocol):
 
     @property
     def pending_bytes(self) -> int:
-        """Payload bytes accepted but not durable; above a limit, the server stops reading."""
+        """The bytes that are accepted but not durable. Above a limit, the server stops reading."""
 
     async def start(self) -> None: ...
     async def stop(self) -> None:
@@ -448,7 +450,7 @@ class Engine(Protocol):
         """
 
     def on_loss(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` with a new id whenever a queue has lost its messages.
+        """Call `callback` whenever a queue has lost its messages, with a new id for that loss.
 
         All servers get the same id. During `start`, the callback gets the id of the most recent
         earlier loss.

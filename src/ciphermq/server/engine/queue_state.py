@@ -139,7 +139,7 @@ def peeked(entry: QueueEntry, sealed: Sealed | None, pos: int = 0) -> Peeked:
     batch = entry.batch
     return Peeked(
         batch_id=batch.batch_id,
-        # A message of an extension's kind has no header of its own, so one is built from the
+        # A kind of message that an extension adds has no batch header, so one is built from the
         # broker's metadata.
         header=_known(entry) if sealed is None or batch.foreign else read_header(sealed),
         live=entry.live,

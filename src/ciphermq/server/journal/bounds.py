@@ -56,7 +56,9 @@ class Bounds(NamedTuple):
     apart from a segment with the same number in another log.
     """
     sequence: int = 0
-    """The sequence number of a group of records in the last segment that is known to be synced."""
+    """The sequence number of a group of records that is known to be synced in the last segment. The
+    log must reach at least that far.
+    """
     closed: bool = False
     """Whether the log was closed properly, so that the group of records `sequence` is its last."""
 
@@ -106,7 +108,7 @@ class BoundsFile:
         return "" if self.bounds is None else self.bounds.journal.hex()
 
     def current(self) -> Bounds:
-        """Return the stored bounds, or a new log's bounds if none are stored."""
+        """Return the log's recorded extent, or a new, empty log's if none is recorded."""
         return self.bounds or Bounds(os.urandom(16))
 
     def write(self, bounds: Bounds) -> None:
@@ -210,7 +212,10 @@ class BoundsFile:
 
 
 def _decode(data: bytes) -> tuple[int, Bounds] | None:
-    """Return the generation and the bounds in one of the file's two slots, or None if invalid."""
+    """Decode one of the two copies in the file ``bounds``; return its counter and content.
+
+    Returns None if that copy is invalid.
+    """
     body, crc = data[: _SLOT.size], data[_SLOT.size : _SLOT.size + 4]
     if not body.startswith(_MAGIC) or crc != crc32(body).to_bytes(4, "big"):
         return None

@@ -118,7 +118,7 @@ class OsFiles:
         return data
 
     def pwritev(self, fd: int, buffers: Sequence[Buffer], offset: int) -> int:
-        if hasattr(os, "pwritev"):  # macOS has it from version 11
+        if hasattr(os, "pwritev"):  # macOS has `pwritev` only from version 11 on
             return os.pwritev(fd, buffers, offset)
         return os.pwrite(fd, b"".join(buffers), offset)
 
@@ -137,7 +137,8 @@ class OsFiles:
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
                 raise
-            for offset in range(self.size(fd), size, len(_ZEROS)):  # slow, but always works
+            # Writing zeros is slow, but works on every file system.
+            for offset in range(self.size(fd), size, len(_ZEROS)):
                 write_all(self, fd, [_ZEROS[: size - offset]], offset)
 
     def free(self, directory: Path) -> int:

@@ -114,7 +114,9 @@ class SegmentHeader:
         """
         self.secret = secret
         self.marker = secret[:8]
-        """The bytes that begin each of the segment's groups of records."""
+        """The random bytes that begin each group of records in this segment. A scan uses them to
+        find the next group after damage.
+        """
         self.seed = crc32(segment.to_bytes(8, "big"), crc32(secret[8:]))
         """The value from which the start value of each CRC in the segment is derived, by XOR with
         the offset of the checked bytes.
@@ -129,9 +131,9 @@ class SegmentHeader:
 
 
 def new_header(segment: int, first_sequence: int) -> SegmentHeader:
-    """Return a header with a new secret."""
+    """Return the header for a new segment, with a new random secret for its checksums."""
     secret = os.urandom(16)
-    while not any(secret[:8]):  # a marker of zeros is not valid
+    while not any(secret[:8]):  # the first 8 bytes begin each group, and must not be all zeros
         secret = os.urandom(16)
     return SegmentHeader(segment, first_sequence, secret)
 
@@ -242,7 +244,7 @@ def decode_index(
     recovery, and takes about a microsecond for each record.
     """
     segment, seed, unpack = header.segment, header.seed, _RECORD.unpack_from
-    new = tuple.__new__  # takes a third of the time of Location(...)
+    new = tuple.__new__  # builds a Location in a third of the time of Location(...)
     limit = len(index)
     payload_at = first_payload = offset + limit
     records: list[Record] = []

@@ -267,7 +267,7 @@ class Journal:
         writer = self._writer
         if writer is None or self._closed or writer.failure is not None:
             raise self._unusable()
-        if not 0 < kind < 256:  # bytes of zeros are never a valid record
+        if not 0 < kind < 256:  # kind 0 is excluded, so that zeros are never a valid record
             raise UsageError(f"a record's kind is 1 to 255, not {kind}")
         size = ENTRY_OVERHEAD + len(meta)
         crc = 0
@@ -310,7 +310,7 @@ class Journal:
         self._running().resumed = (refused, self._next_lsn)
 
     def _begin_segment(self, writer: JournalWriter, size: int) -> None:
-        """Begin a new segment, unless refused records have left enough space in this one."""
+        """Begin a new segment, unless a full disk's refusals have left enough space in this one."""
         if writer.rotations == self._rotations:
             # Records that the full disk refused take no space in the segment, so add their bytes
             # back to its free space. Otherwise refused publishes would begin one segment after

@@ -24,8 +24,8 @@ from ciphermq.server.journal.scan import SegmentScan
 from ciphermq.server.journal.segments import ClosedSegment, list_segments, segment_path
 
 CACHE: Final = "index"
-"""The subdirectory of the log for the checkpoint and the pages of waiting batches, which can be
-rebuilt from the log.
+"""The log's subdirectory for the checkpoint and the pages of waiting batches. Everything in it can
+be rebuilt from the log.
 """
 CHECKPOINT: Final = "checkpoint"
 """The name of the file in the directory `CACHE` that holds the last checkpoint."""
@@ -59,8 +59,8 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     lsn: int
     """The number of the last record before this position."""
     first: int
-    """The first segment that a start must read. It also contains records from before this
-    position.
+    """The first segment that a start must read when it resumes from this position. The segment also
+    contains records from before the position.
     """
     proof: WrittenGroup
     """A group of records that ends with the record `lsn` or a later one. Finding that group proves

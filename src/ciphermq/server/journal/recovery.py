@@ -132,7 +132,7 @@ def recover(
 
 
 class _Last:
-    """The last good group of records so far, and its segment's header."""
+    """The last good group of records that recovery has read, with its segment's header."""
 
     def __init__(self, header: SegmentHeader, group: ScannedGroup) -> None:
         self.header = header

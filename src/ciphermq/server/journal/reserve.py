@@ -104,7 +104,7 @@ class Reserve:
             return False
         self.held = max(0, self.held + need // -self._step * self._step)
         self._files.truncate(self._fd, self.held)
-        self._files.sync(self._fd)  # some file systems free blocks only with the next commit
+        self._files.sync(self._fd)  # some file systems free the blocks only when they sync
         return True
 
     def lend(self) -> bool:

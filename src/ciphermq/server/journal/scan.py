@@ -181,7 +181,7 @@ def walk(
 
 
 class _Order:
-    """The segment, sequence number and last record of the last group read, to detect gaps."""
+    """Remembers where the scan of the log is, so that missing or reordered parts are noticed."""
 
     def __init__(self, on_gap: Callable[[Gap], None]) -> None:
         self.segment: int | None = None

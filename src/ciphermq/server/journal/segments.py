@@ -22,8 +22,9 @@ from ciphermq.server.journal.format import BLOCK_SIZE, Location, SegmentHeader, 
 
 _NAME: Final = re.compile(r"segment-([0-9a-f]{12})")
 _OPEN_READERS: Final = 64
-"""How many segments are kept open for reading. That is far below any descriptor limit, and most
-reads are in the oldest segments and the last one."""
+"""How many segment files are kept open for reading. This number is far below any limit on
+descriptors. It is enough, because most reads are in the oldest segments and the last one.
+"""
 _COPY_OVERHEAD: Final = 48
 """The extra bytes that compaction writes when it copies a record, beyond the record's own size: 32
 for the batch's deduplication entry, and the rest because a copy has longer metadata.
@@ -132,7 +133,9 @@ def create_segment(
         files.sync_directory(directory)
     except OSError:
         files.close(fd)
-        with contextlib.suppress(OSError):  # report the first error; the next start cleans up
+        # Try to remove the unfinished file, but raise the original error. If the removal fails, the
+        # next start cleans up.
+        with contextlib.suppress(OSError):
             files.unlink(path)
             files.sync_directory(directory)
         raise
@@ -228,7 +231,7 @@ class Readers:
         reader = self._open.pop(segment, None)
         if reader is not None:
             reader.dropped = True
-            if not reader.users:  # otherwise its last user closes it
+            if not reader.users:  # otherwise the last thread that reads it closes it
                 self._files.close(reader.fd)
 
     def forget(self, segment: int) -> None:
@@ -305,7 +308,7 @@ class _Segment:
         """
         if not self.live_records:
             return True
-        need = self.live + self.fixed  # the copies may begin a new segment
+        need = self.live + self.fixed  # `fixed` is for a new segment that the copies may begin
         if begun:
             return (need + self.live_records * _COPY_OVERHEAD) * 8 <= available * 7
         return (need + self.records * _COPY_OVERHEAD) * 4 <= available * 3

@@ -103,7 +103,7 @@ Item = JournalEntry | Rotate | Drop | Probe | Lend | Stop
 
 
 class JournalWriter:
-    """Takes items from `queue` in order. Only `open` and `close` run outside its thread."""
+    """Runs in the writer thread, and handles the records and commands in `queue` in order."""
 
     def __init__(
         self,
@@ -135,8 +135,8 @@ class JournalWriter:
         them.
         """
         self.free = 0
-        """The disk's free bytes besides the reserved space: the last measurement, minus what was
-        written since.
+        """The disk's free bytes, not counting the journal's reserved space. This is the last
+        measurement, minus what was written since.
         """
         self.resumed = (0, 0)
         """Two record numbers, set by `Journal.resume` after a full disk has refused records. The
@@ -396,7 +396,7 @@ class JournalWriter:
     ) -> list[JournalEntry]:
         """Free space after a failed write; return the records of `group` to write again."""
         if error.errno not in NO_SPACE:
-            # Try to clean up for the next start, but report the first error.
+            # Try to remove the half-written bytes for the next start, but raise the original error.
             with contextlib.suppress(OSError):
                 tail.cut()
             raise error
@@ -476,7 +476,8 @@ class JournalWriter:
         Call this after the writer thread has ended.
         """
         if self.failure is None:
-            # If this fails, the file ``bounds`` keeps its former content, as after a crash.
+            # If this write fails, the file ``bounds`` keeps its former content. The next start can
+            # handle that, as it does after a crash.
             with contextlib.suppress(OSError):
                 self._record_end(closed=True)
 

@@ -56,7 +56,7 @@ def _valid_issuers(
     verifier: ChainVerifier, certificate: x509.Certificate, now_ms: int
 ) -> list[x509.Certificate]:
     found = [each for each in verifier.authorities if each.subject == certificate.issuer]
-    if len(found) > 1:  # with a single candidate, TLS has verified the signature
+    if len(found) > 1:  # if only one CA has that name, TLS has verified its signature
         found = [each for each in found if names.issued_by(certificate, each)]
     return [each for each in found if now_ms in range(*dates.validity_ms(each))]
 

@@ -67,7 +67,8 @@ class RenewalService:
     def _start(self, start: StartSession, connection: TlsConnection, client: str) -> None:
         try:
             why = self._why_only_renewal(connection.peer_certificate)
-        except CertificateError as error:  # something has expired since `check_client`
+        # The certificate or its CA has expired since `check_client`.
+        except CertificateError as error:
             why = AccessRefused(str(error))
         certificate = names.load(connection.peer_certificate)
         is_agent = names.is_renewal_agent(certificate)

@@ -42,7 +42,7 @@ async def key_put(context: ServerContext, client: str, frame: KeyPut) -> None:
 
 
 async def key_get(context: ServerContext, client: str, frame: KeyGet) -> bytes:
-    """Return any client's newest key record, since every client may seal for every other."""
+    """Return any client's newest key record. Every client may read it, to encrypt messages."""
     context.access.require(
         client, Action.READ, Resource(ResourceKind.KEY_RECORD, frame.client, frame.client)
     )

@@ -141,7 +141,7 @@ class AccessRule(Section):
 
     @property
     def replaces_ownership(self) -> bool:
-        """Whether the rule's clients may do only what rules grant."""
+        """Whether the rule restricts its clients to what rules grant, even on their own queues."""
         return not self.keep_ownership and set(self.actions) != {"dead-letter"}
 
     @property

@@ -174,7 +174,7 @@ class EncryptionSection(Section):
                 "CipherMQ 1.x it is what the public keys in the database are encrypted with"
             )
         try:
-            # White space is removed: mail programs and `base64` wrap long lines.
+            # Remove white space, because mail programs and `base64` wrap long lines.
             key = base64.b64decode("".join(text.split()), validate=True)
         except (binascii.Error, ValueError):
             raise ConfigError(

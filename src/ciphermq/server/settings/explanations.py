@@ -146,7 +146,8 @@ def _find_line(text: str, location: list[str]) -> int | None:
                 return number
         elif key := _KEY.match(line):
             name = f"{section}.{key['name']}" if section else key["name"]
-            # A key in `server = { address = … }` is on the section's own line.
+            # In an inline table such as `server = { address = … }`, the key is on the section's own
+            # line.
             if name.lower() == wanted.lower() or (not section and name == location[0]):
                 return number
     return None

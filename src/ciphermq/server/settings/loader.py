@@ -228,7 +228,7 @@ def _parse(path: Path, text: str) -> dict[str, Any]:
 
 
 def _with_lower_case_sections(values: dict[str, Any], path: Path, text: str) -> dict[str, Any]:
-    """Read ``[HTTP]`` as ``[http]``. pydantic-settings would accept it and drop its keys."""
+    """Read ``[HTTP]`` as ``[http]``. Otherwise pydantic-settings would silently drop its keys."""
     known = sections()
     found: dict[str, Any] = {}
     for written, keys in values.items():

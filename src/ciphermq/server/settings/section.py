@@ -21,9 +21,7 @@ class Section(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def _without_line_end(cls, value: object) -> object:
-        """Remove trailing line breaks, which secret stores often keep when a value came from a
-        file.
-        """
+        """Remove trailing line breaks, which secret stores often keep from a value's file."""
         return value.rstrip("\r\n") if isinstance(value, str) else value
 
 

@@ -119,7 +119,7 @@ class Inspection(NamedTuple):
 
     @property
     def is_repairable(self) -> bool:
-        """Whether `repair` can help: not with an empty data directory or an unfinished restore."""
+        """Whether `repair` can help. It can't with an empty directory or an unfinished restore."""
         return not {loss.part for loss in self.losses} & {LostPart.EVERYTHING, LostPart.RESTORE}
 
 

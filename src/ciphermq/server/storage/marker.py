@@ -32,7 +32,10 @@ _log = get_logger("server")
 
 
 class Marker(msgspec.Struct, frozen=True):
-    """The ids of a broker's journal and catalog. An empty id means that it has no such part."""
+    """The content of a marker file: the ids of a broker's journal and catalog.
+
+    An empty id means that the broker has no such part.
+    """
 
     journal: str = ""
     catalog: str = ""
@@ -57,7 +60,11 @@ class Marker(msgspec.Struct, frozen=True):
     """
 
     def overrules(self, paths: list[Path]) -> bool:
-        """Whether this marker in the data directory overrides its outside copies at `paths`."""
+        """Whether this marker file, in the data directory, overrides its copies at `paths`.
+
+        It does after an operator has accepted a loss of data, until a broker has rewritten the
+        copies.
+        """
         return self.accepted and self.copies in (None, modification_times(paths))
 
 
@@ -139,7 +146,7 @@ def _normalised(path: Path) -> Path:
 
 
 def _outer_name(data: Path) -> str:
-    """Return the file name of a marker's copy.
+    """Return the name for the marker file's copy outside the data directory.
 
     The name depends on the data directory, since several servers may share a configuration.
     """

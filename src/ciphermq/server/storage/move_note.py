@@ -35,7 +35,7 @@ class MoveStep(StrEnum):
 
 
 class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A move of all queues to the engine `target`."""
+    """The state of a move of all queues to the engine `target`."""
 
     target: EngineKind
     step: MoveStep = MoveStep.ASKED
@@ -125,7 +125,7 @@ class MoveFile:
             self.write(MoveNote(target=target, turns=found if opposite else None))
 
     def update(self, note: MoveNote) -> None:
-        """Record a move's progress, without undoing a request for another one."""
+        """Record a move's progress, without overwriting a newer request to reverse the move."""
         with self._locked():
             found, note = self.read(), replace(note, turns=None)
             if found is None:

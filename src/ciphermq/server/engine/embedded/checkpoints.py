@@ -40,7 +40,8 @@ next start is as quick as making the checkpoint.
 """
 _START_FACTOR: Final = 16
 """If a start has replayed this many times the usual number of records between checkpoints, the
-broker makes a checkpoint before it serves clients. That adds a twentieth to the start's time.
+broker makes a checkpoint before it serves clients. Making it adds about a twentieth to the start's
+time.
 """
 _MAX_SPARSE_PAGES: Final = 32
 """Waiting batches are stored on disk in pages, many to a file. Each checkpoint moves at most this

@@ -35,8 +35,8 @@ _STEP_BATCHES: Final = 256
 _STEP_BYTES: Final = limits.MIB
 _STEP_SLICES: Final = 16
 _DEDUP_BYTES: Final = 40
-"""The bytes that a batch takes in a DEDUP record: its id and fingerprint, and a share of its
-sender's name.
+"""The bytes that the journal needs to remember one batch for deduplication: the batch's id and
+fingerprint, and a share of its sender's name.
 """
 
 _log = get_logger("engine")
@@ -79,7 +79,7 @@ class Segments:
         self._journal.release(location)
 
     def lost(self, seq: int, lsn: int) -> None:
-        """Note that a batch's bytes were damaged, so that only its record `lsn` is left."""
+        """Note that a batch's bytes were damaged, and only its metadata record `lsn` is left."""
         self._lost[seq] = lsn
 
     def finished(self, seq: int, location: Location | None) -> None:
@@ -240,8 +240,8 @@ class Compactor:
                 size += batch.size
         await asyncio.gather(*(future for _, future in reading), return_exceptions=True)
         for batch, future in reading:
-            # Skip a batch that was acked while it was read, or that an interrupted step has already
-            # copied.
+            # Skip a batch that was acked while its bytes were read, or that an earlier, interrupted
+            # compaction has already copied.
             if self._broker.state.batches.get(batch.seq) is not batch or (
                 segment_of(batch.place) not in (segment, 0)
             ):

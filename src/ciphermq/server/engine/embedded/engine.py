@@ -202,7 +202,7 @@ class EmbeddedEngine:
         await self._loop.run_in_executor(None, self._payloads.close)
         await self._checkpointer.stop()
         self._store.stop_waiting()
-        # The journal posts its last callbacks to the event loop before `close` returns. So they
+        # The journal schedules its last callbacks on the event loop before `close` returns. So they
         # have run by the time this await ends.
         await self._loop.run_in_executor(None, self._store.journal.close)
         await self._loop.run_in_executor(None, self._store.pages.close)
@@ -503,7 +503,7 @@ class EmbeddedEngine:
             raise NotFound(f"chunk {chunk} of the payload is damaged on the disk") from error
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
-        """Deliver an unacked message of an extension's kind again."""
+        """Redeliver a client's unacked message. The message must be of an extension's kind."""
         self._broker.requeue(client, batch_id, self._clock())
         self._dispatch.wake()
         return True

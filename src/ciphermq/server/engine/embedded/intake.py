@@ -27,7 +27,7 @@ class MovedBatch(NamedTuple):
 
 
 class JournalIntake:
-    """Declares the other engine's queues and exchanges, and stores its messages unchanged."""
+    """Takes over the queues, exchanges and messages of the engine that is being replaced."""
 
     def __init__(
         self,

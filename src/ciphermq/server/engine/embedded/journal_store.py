@@ -255,8 +255,9 @@ class JournalStore:
     ) -> None:
         """Start writing.
 
-        `after_group` is called after each group of records that was written or refused. Its
-        argument is False if the group contained only batches and their copies.
+        `after_group` is called each time that the journal has written or refused a group of
+        records. Its argument is False if the group contained only batches and compaction's copies
+        of batches.
         """
         self._loop, self._payloads = loop, payloads
         self._after_group, self._on_failure = after_group, on_failure

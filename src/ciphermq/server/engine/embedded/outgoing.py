@@ -19,7 +19,7 @@ _ALL: Final = 2**63
 
 
 class OutgoingQueues:
-    """The queues of a broker that has no clients any more.
+    """Gives another engine access to the queues of a broker that has no clients any more.
 
     The queues that hold chunks of large payloads are listed separately.
     """

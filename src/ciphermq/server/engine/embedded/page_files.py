@@ -31,15 +31,17 @@ from ciphermq.server.journal.disk import write_all
 
 _NAME: Final = re.compile(r"pages-([0-9a-f]{12})")
 _OPEN_READERS: Final = 8
-"""How many files are kept open for reading. A few are enough, because pages are mostly read in the
-order in which they were written.
+"""How many files of pages (runs of waiting batches) are kept open for reading. A few are enough,
+because pages are mostly read in the order in which they were written.
 """
 _SPARSE: Final = 4
 """When less than a quarter of a page file is still needed, its remaining pages (runs of waiting
 batches) are moved, so that the file can be deleted.
 """
 _CHECKERS: Final = 2
-"""The number of threads that verify the pages' checksums when the broker starts."""
+"""The number of threads that verify the checksums of the checkpoint's pages on disk when the broker
+starts.
+"""
 
 T = TypeVar("T")
 _log = get_logger("engine")

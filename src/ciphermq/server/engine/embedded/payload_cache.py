@@ -42,7 +42,7 @@ _U32: Final = 0xFFFFFFFF
 
 
 def pack_place(location: Location) -> int:
-    """Pack a location into one number; the length is omitted, since it is the batch's size."""
+    """Pack a batch's journal location into one number, without the length (the batch's size)."""
     segment, offset, _, crc = location
     return segment << _SEGMENT_SHIFT | offset << _OFFSET_SHIFT | crc
 
