@@ -50,10 +50,12 @@ def verify(
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Read a whole trail and say what is wrong with it. Changes nothing; a broker may be running.
+    """Check an audit trail for missing or changed entries. A broker may be running.
 
-    Only a head (the hash of an entry) that a client has kept proves that the trail was not
-    rewritten. Entries after the newest such head are unproven.
+    Whoever can write the trail's files could rewrite all of it. So each client stores the hash of
+    the newest entry when it connects, and this command compares the trail with those hashes. It
+    can't prove that the entries after the newest such hash are unchanged. The command changes
+    nothing.
     """
     import msgspec
 
@@ -173,7 +175,7 @@ def _text(value: object) -> str:
 
 
 def _trail_in(directory: Path | None, home: Path) -> Path:
-    """Find the trail: in a server's directory, in its data directory, or the directory itself."""
+    """Return the trail's directory, given that directory, a server's or a data directory."""
     from ciphermq.server.settings.server import AUDIT_DIRECTORY
 
     start = home / "server" if directory is None else directory

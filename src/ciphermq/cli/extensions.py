@@ -1,4 +1,4 @@
-"""The seam at which extensions add commands."""
+"""Lets extensions add commands to ``ciphermq``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def command_of(extension: str, name: str) -> Command:
     def refuse() -> None:
         raise missing_extension(needed_by, extension)
 
-    # A nameless `Typer` gives its commands to its parent.
+    # This `Typer` has no name, so its command is added directly to the parent group.
     substitute = typer.Typer()
     substitute.command(
         name.rsplit(maxsplit=1)[-1],

@@ -39,7 +39,7 @@ def root(
 
 
 def make_app(first: str | None = None) -> typer.Typer:
-    """Make the Typer application, with only the commands that the first word, `first`, needs.
+    """Make the Typer application, with only the commands that the first argument, `first`, needs.
 
     Building all commands takes 0.2 s. They are all built only if `first` is unknown or missing.
     """

@@ -2,7 +2,7 @@
 
 There are three generations, identified by their content::
 
-    1.4.0   neither of the two below; a sender may have ``queue_name`` and ``routing_key``
+    1.4.0   none of the keys below; a sender may have ``queue_name`` and ``routing_key``
     1.4     ``bindings``, ``logging``
     1.5     a section ``sender``
 
@@ -11,8 +11,8 @@ directory, because 1.x had to be started there. An unknown key is ignored, as in
 warning. An invalid value is an error that names the file, the key, the value and the allowed
 values.
 
-The section ``one_x`` is our addition, and 1.x ignores it. It sets the peers' dialect when that
-can't be inferred from the file's generation.
+The section ``one_x`` is our addition, and 1.x ignores it. It says which variant of 1.x encryption
+(dialect) the peers use, when that can't be inferred from the file's generation.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def _as_list(value: Any) -> Any:
 
 
 def _as_text(value: Any) -> Any:
-    """Return a number as the text that the file has; leave other types unchanged."""
+    """Convert a number or a boolean to its JSON text, and return other values unchanged."""
     return json.dumps(value) if isinstance(value, int | float) else value
 
 
@@ -62,8 +62,10 @@ _NAME: Final = f"one word of at most {limits.MAX_NAME} characters"
 
 
 class _Part(BaseModel):
-    """The base of a file's sections. Unknown keys are ignored here; `load_client_file` reports
-    them."""
+    """The base class of config.json's sections.
+
+    Unknown keys are ignored here, and `load_client_file` warns of them.
+    """
 
     model_config = ConfigDict(
         extra="ignore", frozen=True, validate_default=False, allow_inf_nan=False
@@ -87,7 +89,7 @@ class TlsPart(_Part):
 
 
 class LoggingPart(LoggingSection):
-    """``logging``: log files only; the console does not depend on it."""
+    """The section ``logging``, which configures the log files but not the console's output."""
 
     model_config = ConfigDict(extra="ignore")
 
@@ -96,7 +98,7 @@ class LoggingPart(LoggingSection):
 
 
 class V1Part(_Part):
-    """``one_x``: the dialect of the peers. 1.x itself has no such section."""
+    """The section ``one_x``, which says how the peers encrypt. 1.x itself has no such section."""
 
     dialect: Literal["ciphermq-1.4", "ciphermq-1.5"] | None = Field(
         default=None, description="ciphermq-1.4 or ciphermq-1.5"
@@ -209,8 +211,7 @@ class SenderFile(ClientFile):
 
     @property
     def pace(self) -> SenderPart:
-        """The section ``sender``, or the behaviour of the file's generation if it has no such
-        section."""
+        """The file's section ``sender``, or else the defaults of the file's version of 1.x."""
         return _DEFAULT_PACE[self.generation] if self.sender is None else self.sender
 
     @property
@@ -274,7 +275,8 @@ def _parse(path: Path) -> dict[str, Any]:
 def _with_absolute_paths(file: FileT, base: Path) -> FileT:
     changed: dict[str, Any] = {"tls": _absolute(file.tls, base)}
     if file.logging is not None:
-        # These two are not settings of a client's file.
+        # A client's config.json has no `directory` or `console`. Reset them in case the file sets
+        # them anyway.
         ours = {"directory": None, "console": False}
         changed["logging"] = _absolute(file.logging, base).model_copy(update=ours)
     return file.model_copy(update=changed)
@@ -311,7 +313,11 @@ def _describe(fault: ErrorDetails, kind: type[ClientFile]) -> str:
 
 
 def _allowed(location: tuple[int | str, ...], kind: type[BaseModel]) -> str:
-    """Return the description of the allowed values for the innermost known key of `location`."""
+    """Return a description of the values that a setting allows, for an error message.
+
+    `location` is the setting's path, such as ``("tls", "protocol")``. The description is that of
+    the last name in the path that is a field of `kind` or of one of its sections.
+    """
     model: type[BaseModel] | None = kind
     allowed = ""
     for part in location:

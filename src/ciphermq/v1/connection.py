@@ -1,9 +1,9 @@
-"""A server's connection to a 1.x client: a `V1ServerMachine` on a `TlsConnection`.
+"""A server's connection to a 1.x client, which carries the 1.x text protocol over TLS.
 
-This is the counterpart of `FrameConnection`. But the 1.x protocol has no heartbeat and no CLOSE,
-and can't ask a client to reconnect. So a silent peer is not disconnected; the kernel detects dead
-peers. A connection that reaches the usage limit of its TLS keys is simply closed, and 1.x clients
-then reconnect.
+`FrameConnection` does the same for cmq/2 clients. But the 1.x protocol has no heartbeat and no
+CLOSE, and can't ask a client to reconnect. So a silent peer is not disconnected; the kernel detects
+dead peers. A connection that reaches the usage limit of its TLS keys is simply closed, and 1.x
+clients then reconnect.
 """
 
 from __future__ import annotations
@@ -81,7 +81,10 @@ class V1Connection(MessageConnection):
         self._tls.close()
 
     def _key_limit_reached(self, records: int) -> None:
-        """Close the connection, because the 1.x protocol can't ask the client to replace it."""
+        """Close the connection, because its TLS keys have encrypted as many records as is safe.
+
+        The 1.x protocol has no way to ask the client for a new connection first.
+        """
         del records
         if self.open:
             self.fail(
@@ -111,8 +114,7 @@ class V1Connection(MessageConnection):
             self._read(paused=self._paused, stopped=True)
 
     def _end_reason(self, error: BaseException | None) -> CipherMQError | None:
-        """Return why the connection ended, or None for a plain disconnect, which is normal
-        in 1.x."""
+        """Return why the connection ended, or None if the client simply disconnected."""
         if self._reason is not None:
             return self._reason
         if isinstance(error, CipherMQError):

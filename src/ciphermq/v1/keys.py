@@ -67,8 +67,8 @@ class V1Key:
     def load(cls, path: Path) -> V1Key:
         """Read a key file. Raises `IdentityError` if it is missing or invalid.
 
-        1.x left the file's mode to the umask. So a file that others can access only causes a
-        warning.
+        1.x didn't restrict the mode of its key files. So a file that other users can access is
+        still accepted, with a warning.
         """
         key = cls(_read(path, "private key"))
         mode = stat.S_IMODE(path.stat().st_mode)
@@ -106,8 +106,7 @@ class V1Key:
         return key
 
     def unseal(self, how: SessionSeal, sealed: bytes) -> bytes:
-        """Decrypt a session key that `seal` sealed with `how`. Raises `WrapRefused` if it does not
-        open."""
+        """Decrypt a session key by the method `how`. Raises `WrapRefused` if that fails."""
         if len(sealed) != SEALED_SIZE:
             raise WrapRefused(
                 f"a sealed session key of 1.x has {SEALED_SIZE} bytes, not {len(sealed)}"
@@ -125,10 +124,11 @@ class V1Key:
         return bindings.crypto_secretbox_open(box, _nonce(ephemeral, self.public_key), shared)
 
     def _why_not(self, how: SessionSeal, sealed: bytes) -> str:
-        """Explain a failure to unseal, and say so if the other version's method would have worked.
+        """Explain why a session key could not be decrypted by the method `how`.
 
-        A key that opens that way is never used, because a sender must not be able to choose how its
-        message is read.
+        The other version's method is tried too, but only to improve the explanation. The key that
+        it yields is never used, because a sender must not be able to choose how its message is
+        read.
         """
         other = SessionSeal.V1_5 if how is SessionSeal.V1_4 else SessionSeal.V1_4
         try:
@@ -139,8 +139,10 @@ class V1Key:
 
 
 def seal(how: SessionSeal, public_key: bytes, session_key: bytes) -> bytes:
-    """Seal the session key so that only the owner of `public_key` can open it. Raises
-    `KeyRecordMalformed` when that key can't be used."""
+    """Encrypt a message's session key so that only the owner of `public_key` can decrypt it.
+
+    Raises `KeyRecordMalformed` if `public_key` can't be used.
+    """
     fips.refuse("the cryptography of CipherMQ 1.x")
     try:
         if how is SessionSeal.V1_4:
@@ -171,8 +173,7 @@ def _nonce(ephemeral: bytes, public_key: bytes) -> bytes:
 
 
 def read_public_key(text: str) -> bytes:
-    """Decode a public key from the base64 that 1.x clients register. Raises `KeyRecordMalformed` if
-    it is invalid."""
+    """Decode a 1.x public key from base64. Raises `KeyRecordMalformed` if it is invalid."""
     try:
         data = _decode(text.encode())
         bindings.crypto_scalarmult(bytes([1] * KEY_SIZE), data)

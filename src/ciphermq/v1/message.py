@@ -1,7 +1,7 @@
 """Parses and builds messages of CipherMQ 1.x (envelope kind ``ciphermq-1``), without cryptography.
 
 The envelope is the JSON text that the sender published, byte for byte, including any unknown
-members::
+fields::
 
     {"message_id": "sender_1-1a2b3c4d-receiver_1",
      "receiver_client_id": "receiver_1",
@@ -18,7 +18,7 @@ kind.
 Nothing in the message is signed or authenticated, so anyone who can publish can write any id,
 receiver and time. The checks here only keep one client's text from harming another client. The
 message must be one line, so that it can't pass for several messages. Its id must be one word, so
-that it can stand in the middle of a protocol line. No member may be repeated, so that all JSON
+that it can stand in the middle of a protocol line. No JSON field may be repeated, so that all JSON
 parsers read the same values.
 """
 
@@ -50,12 +50,13 @@ _ROUTING_KEY: Final = "routing_key"
 
 
 class Dialect(msgspec.Struct, frozen=True):
-    """How a 1.x peer encrypts."""
+    """A variant of 1.x encryption. Versions differ in how they encrypt keys and texts."""
 
     seal: SessionSeal
     cipher: PayloadCipher = PayloadCipher.CHACHA20_POLY1305
     separate_tag: bool = False
-    """Whether the messages that we seal put their tag in a separate member, as 1.4.0 does. Received
+    """Whether our messages have their authentication tag in a separate JSON field, as in 1.4.0.
+    Received
     messages are accepted in either form."""
 
 
@@ -72,10 +73,10 @@ class V1Message(msgspec.Struct, frozen=True):
     sent_time: str | None
     exchange: str | None
     """The exchange to publish to. A ``cmq/2`` client names it here, because its PUBLISH frame has
-    no field for it. 1.x itself knows neither this member nor `routing_key`."""
+    no field for it. 1.x itself knows neither this field nor `routing_key`."""
     routing_key: str | None
     text: bytes
-    """The envelope: the JSON as received, without surrounding white space."""
+    """The whole message's JSON as it was received, without surrounding white space."""
 
 
 def parse(data: Buffer) -> V1Message:
@@ -113,9 +114,9 @@ def parse(data: Buffer) -> V1Message:
 def stored_id(data: Buffer) -> tuple[str, bytes]:
     """Return the id and the text of a stored message. Raises the same errors as `parse`.
 
-    This is faster than `parse`, because it doesn't check again the members that were checked when
-    the message arrived. The fast path is for ASCII, where the only line breaks that msgspec accepts
-    are \\n and \\r.
+    The message was fully checked when it arrived. So this decodes only the id, which is faster than
+    `parse`. But the text must still be a single line. That is quick to check only for ASCII, where
+    msgspec accepts no line breaks other than \\n and \\r. Other text goes through `parse`.
     """
     raw = bytes(data).strip(b" \t")
     if raw.isascii() and b"\n" not in raw and b"\r" not in raw:
@@ -159,7 +160,7 @@ def build(
 ) -> bytes:
     """Return a message's JSON, in ASCII. Raises `UsageError` if `parse` would not accept it.
 
-    `others` are further members, which receivers may ignore.
+    `others` are further JSON fields, which receivers may ignore.
     """
     members = {
         **dict(
@@ -181,7 +182,10 @@ def build(
 def header(
     message: V1Message, *, client: str, exchange: str, routing_key: str, now_ms: int
 ) -> Header:
-    """Return the header with which an engine stores a message of `client`, as a batch of one."""
+    """Build a batch header for a 1.x message of `client`, so that the broker can store it.
+
+    The broker treats the message as a batch of one.
+    """
     return Header(
         sender=client,
         certificate_sha256=bytes(HASH_SIZE),
@@ -203,8 +207,11 @@ class _Stored(msgspec.Struct):
 _STORED: Final = msgspec.json.Decoder(_Stored)
 _BATCH: Final = msgspec.json.Decoder(list[msgspec.Raw])
 _MAX_UNCHECKED_COMMAS: Final = 20 * MAX_V1_BATCH
-"""The number of commas above which a batch's items are counted before it is decoded. A line can
-hold six million one-byte items, whose list would take 400 MB before it could be refused."""
+"""If a ``publish_batch`` array has more commas than this, its items are counted before decoding.
+
+A hostile line can hold six million one-byte items. Decoding them into a list would take 400 MB
+before the batch could be refused.
+"""
 
 
 @cache

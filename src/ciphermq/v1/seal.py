@@ -2,7 +2,7 @@
 
 Each message has a fresh 32-byte session key and a 12-byte nonce. The session key is sealed to the
 receiver's X25519 key (`ciphermq.v1.keys`), and encrypts the text without associated data. The tag
-is at the end of the ciphertext or in a member of its own. Everything is in base64.
+is at the end of the ciphertext or in a JSON field of its own. Everything is in base64.
 
 Unlike a sealed batch, such a message does not prove its sender, and is not bound to its id,
 receiver, queue or time. Anyone who gets the receiver's key later can still decrypt it. So a
@@ -55,8 +55,8 @@ def seal_message(
     """
     session_key = secrets.token_bytes(SESSION_KEY_SIZE)
     if not dialect.separate_tag:
-        # A 1.4.0 receiver requires the member "tag" and appends it to the ciphertext. Later
-        # receivers ignore the member. So an empty tag works for both.
+        # A 1.4.0 receiver requires the field "tag" and appends it to the ciphertext. Later
+        # receivers ignore that field. So an empty tag works for both.
         others = {"tag": "", **(others or {})}
     return assemble(
         text,
@@ -85,7 +85,7 @@ def assemble(
 ) -> bytes:
     """Encrypt `text` and build the message, from the given keys and nonce.
 
-    This step has no randomness, so that test vectors can check every byte. Only they and
+    This step has no randomness, so that test vectors can check every byte. Only those tests and
     `seal_message` may call it.
     """
     ciphertext = _CIPHERS[dialect.cipher](session_key).encrypt(nonce, text, None)
@@ -115,7 +115,7 @@ def open_message(message: V1Message, *, receiver: str, key: V1Key, dialect: Dial
             f"the message {message.message_id!r} is for {v1_format.shortened(message.receiver)!r}; "
             f"this is {receiver!r}"
         )
-    # 2. Its members are valid.
+    # 2. The message's fields are valid base64, and the nonce and the tag have the right sizes.
     sealed_key = _bytes(message.enc_session_key, "enc_session_key")
     nonce = _bytes(message.nonce, "nonce", _NONCE_SIZE)
     ciphertext = _bytes(message.ciphertext, "ciphertext")

@@ -1,9 +1,9 @@
 """Converts the settings of a CipherMQ 1.x server, so that its file can be used unchanged.
 
 Such a file is identified by ``server.connection_type``: 1.x requires it, and no other file contains
-it. Up to 1.2 there were no sections. 1.3 stored its keys in an SQLite file that ``[database]``
-named. All settings keep their meaning. Settings that 1.x lacks get the value that matches its
-behaviour, unless the file sets them.
+it. Up to version 1.2, the file had no sections. In version 1.3, ``[database]`` named an SQLite file
+with the clients' keys. All settings keep their meaning. Settings that 1.x lacks get the value that
+matches its behaviour, unless the file sets them.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ _IMPLIED: Final[dict[str, dict[str, Any]]] = {
     "logging": {"directory": ""},
 }
 _IMPLIED_BY_KEY: Final = {"storage": {"at_rest_key_path": ""}}
-"""Further implied settings for a file with an ``aes_key``, from which the at-rest key is then
-derived."""
+"""A further default for a 1.x file that has an ``aes_key``. The broker then needs no file for its
+at-rest key, because it derives that key from the ``aes_key``.
+"""
 
 
 _UNSUPPORTED: Final = {
@@ -45,7 +46,7 @@ _BEFORE_SECTIONS: Final = {
     "key_path": "tls",
     "ca_cert_path": "tls",
 }
-"""The keys of a file up to 1.2, each with its later section."""
+"""The top-level keys of versions up to 1.2, each with the section that it was later moved to."""
 
 _SQLITE_FILES: Final = (".db", ".sqlite", ".sqlite3")
 _SQLITE_OF_1_3: Final = (
@@ -68,7 +69,7 @@ convert: Final[SettingsConverter] = _convert
 
 
 def _move_into_sections(values: dict[str, Any]) -> None:
-    """Move the keys of a file up to 1.2 into their later sections."""
+    """Move the top-level keys of versions up to 1.2 into the sections of later versions."""
     if isinstance(values.get(V1_MARK), str) and "server" not in values:
         for key, section in _BEFORE_SECTIONS.items():
             if key in values:
@@ -91,7 +92,7 @@ def _add_implied(values: dict[str, Any]) -> None:
 
 
 def _remove_unsupported(values: dict[str, Any]) -> tuple[str, ...]:
-    """Remove the sections that have no effect here; return a sentence for each.
+    """Remove the sections of 1.x that this broker doesn't support, and return a warning for each.
 
     Sections that 1.x never had are left in place, so that they are refused as mistakes.
     """
@@ -109,10 +110,10 @@ def _remove_unsupported(values: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _normalise_logging(section: Any) -> None:
-    """Replace the invalid values that 1.x accepted.
+    """Replace the values in ``[logging]`` that 1.x accepted and this broker would refuse.
 
     1.x treated empty values as its defaults, an unknown rotation as `never`, and an unknown level
-    as `info`. It read the maximum size of a file but did not apply it, so any size may appear.
+    as `info`. It never applied `max_size_mb`, so a configuration may have any number there.
     """
     if not isinstance(section, dict):
         return

@@ -15,7 +15,7 @@ from ciphermq.cli.common.output import printable, report
 
 
 class ActionName(StrEnum):
-    """The values of `settings.access_rules.GrantedAction`."""
+    """The actions that an access rule can allow, as in `settings.access_rules.GrantedAction`."""
 
     PUBLISH = "publish"
     CONSUME = "consume"
@@ -38,7 +38,7 @@ def check(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Say whether a client may do something, by which rule, or which rule would allow it.
+    """Check whether a client may do something, and show the rule that allows or would allow it.
 
     The broker answers by its current rules. The exit status is 0 if the action is allowed, and
     otherwise 3. A client may ask about itself, and an administrator about any client.
@@ -48,8 +48,8 @@ def check(
     from ciphermq.protocol.ids import check_client_id
     from ciphermq.server.settings.access_rules import parse_question
 
-    # Check the arguments here. If the broker refused a typing error, the exit status would be the
-    # same as for the answer "no".
+    # Check the arguments before asking the broker. The broker would refuse a mistyped argument too,
+    # but a refusal has the same exit status as the answer "no".
     check_client_id(client)
     try:
         parse_question(action.value, wanted)

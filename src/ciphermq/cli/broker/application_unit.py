@@ -90,9 +90,9 @@ def make_unit(
         parse_url(url)
         words += ["--url", url]
     variables = {IDENTITY_VARIABLE: keys.path, "PYTHONUNBUFFERED": "1"}
-    # An identity in CIPHERMQ_HOME wins over CIPHERMQ_IDENTITY. If the service's identity is not in
-    # `home`, then `home` may be a development deployment that was copied with the code. In that
-    # case the unit must not set CIPHERMQ_HOME.
+    # Set CIPHERMQ_HOME only if the service's identity is in `home`. Otherwise `home` may be a
+    # development deployment that was copied with the code, and the service would prefer an identity
+    # in there to the one in CIPHERMQ_IDENTITY.
     if keys.path.is_relative_to(home):
         variables[HOME_VARIABLE] = home
     owned = [keys.path]
@@ -117,8 +117,8 @@ def make_unit(
 def check_replaceable(file: Path, target: str) -> None:
     """Raise `UsageError` if the unit in `file` runs another service than `target`.
 
-    A unit is named after its identity. A ``CIPHERMQ_IDENTITY`` that is still exported from the
-    previous installation would therefore replace the previous service's unit.
+    A unit is named after its identity. If ``CIPHERMQ_IDENTITY`` is still exported from installing
+    another service, the new unit gets the same name and would overwrite that service's unit.
     """
     try:
         text = file.read_text(errors="replace")
@@ -134,7 +134,7 @@ def check_replaceable(file: Path, target: str) -> None:
 
 def _working_directory() -> Path:
     directory = Path.cwd()
-    # systemd reads no quotes in WorkingDirectory.
+    # systemd doesn't support quoting in WorkingDirectory, so some paths can't be written there.
     if not str(directory).isprintable() or str(directory).endswith((" ", "\\")):
         raise UsageError(f"systemd can't use {str(directory)!r} as a working directory: rename it")
     return directory
@@ -187,7 +187,10 @@ def _default_user(directory: Path) -> str:
 
 
 def _passphrase(identity: Path, file: Path | None) -> tuple[str, str]:
-    """Return the unit's line that provides the identity's passphrase, and the command's option."""
+    """Return a line for the unit and an option for its command, to pass on the passphrase.
+
+    Both are empty if the identity's keys are not encrypted.
+    """
     from ciphermq.client.identity.files import WRAPPED, IdentitySettings
     from ciphermq.client.identity.identity import Identity
 
@@ -195,8 +198,9 @@ def _passphrase(identity: Path, file: Path | None) -> tuple[str, str]:
         return "", ""
     what = f"the private keys in {identity}"
     found = systemd.passphrase(file, needed=f"the service needs the passphrase of {what}")
-    # Try the passphrase now, or a wrong one would show only in systemd's journal. Skip that for an
-    # identity with a token, which would also ask for its PIN.
+    # Test the passphrase now, because otherwise a wrong one would show only in systemd's journal.
+    # Skip the test if the identity uses a hardware token, because opening it would also need the
+    # PIN.
     if file is not None and IdentitySettings.read(identity).token is None:
         passphrases.unlock(file, what, lambda phrase: Identity.load(identity, phrase), needed=True)
     return found

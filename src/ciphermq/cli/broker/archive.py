@@ -70,9 +70,9 @@ class Manifest(msgspec.Struct, frozen=True):
     files: dict[str, File]
     format: int = FORMAT
     source: str = ""
-    """The server's directory."""
+    """The server's directory that was backed up, or "" in a backup of an older release."""
     catalog: str = ""
-    """The identity of the catalog, which may be in PostgreSQL."""
+    """The unique id of the broker's catalog. It is recorded even for a catalog in PostgreSQL."""
 
 
 class Summary(msgspec.Struct, frozen=True):
@@ -90,14 +90,13 @@ class Summary(msgspec.Struct, frozen=True):
     elsewhere: str = ""
     """A description of what is not in the backup: a catalog in PostgreSQL, queues in RabbitMQ."""
     placed: list[str] = msgspec.field(default_factory=list)
-    """What a restore did with the parts that the configuration places outside of its directory."""
+    """Sentences that say where a restore put the files whose paths lay outside its target."""
     warnings: list[str] = msgspec.field(default_factory=list)
     """What the operator must look at before a restored broker is started."""
 
 
 def back_up(config: Path, target: Path, *, progress: Progress | None = None) -> Summary:
-    """Back up the broker with the configuration `config` to the new directory `target`, and check
-    the copy.
+    """Back up the broker that `config` describes to the new directory `target`, and check it.
 
     The broker may be running. `target` only appears once it is complete. Raises `UsageError` if
     `target` exists and is not empty, and `JournalError`, `CatalogError` or `StoreError` if a part
@@ -106,8 +105,8 @@ def back_up(config: Path, target: Path, *, progress: Progress | None = None) -> 
     settings = load_server_settings(config)
     storage = BrokerStorage(settings.storage.directory, settings, config)
     found = asyncio.run(inspect(storage, database=False))
-    # Some of the broker's data is missing. An incomplete backup must not take the place of a
-    # complete one.
+    # Refuse if some of the broker's data is missing. The backup would be incomplete, and the
+    # operator might keep it in place of an older, complete one.
     if found.losses:
         raise storage.refusal(found.losses)
     catalog = next((each.catalog for each in found.markers.values()), "")
@@ -142,11 +141,11 @@ def restore(
 ) -> Summary:
     """Restore `backup` to the server directory `target`, which must be new or empty.
 
-    Parts that the configuration places outside of the server's directory go back there if
-    `in_place` is set, or `target` is the directory that was backed up. Otherwise everything goes
-    into `target`, and the configuration is changed accordingly. Nothing is overwritten, and an
-    interrupted restore can be run again. Raises `StoreError` if the backup is incomplete or
-    damaged.
+    The backup's configuration may name paths outside the server's directory. Files are restored to
+    those paths if `in_place` is set, or if `target` is the directory that was backed up. Otherwise
+    everything goes into `target`, and the configuration is changed accordingly. Nothing is
+    overwritten, and an interrupted restore can be run again. Raises `StoreError` if the backup is
+    incomplete or damaged.
     """
     manifest = _read_manifest(backup)
     with (
@@ -197,7 +196,10 @@ def restore(
 
 
 def _obstacle(places: Placement, files: dict[str, File]) -> Path | None:
-    """Return a file that the restore would overwrite, unless it equals the backup's."""
+    """Return an existing file that is in the way of the restore, or None.
+
+    A file that is identical to its copy in the backup is not in the way.
+    """
     wanted = {places.of(name): file for name, file in files.items()}
     there = [*wanted, places.catalog, *places.journal.glob("[!.]*")]
     there.append(places.catalog.with_name(f"{places.catalog.name}-wal"))

@@ -30,9 +30,9 @@ def backup(
 ) -> None:
     """Copy a broker's journal, catalog, configuration and keys, while it runs, and check the copy.
 
-    The copy has everything that was confirmed when the command began. Keep it as private as the
-    server's own directory. It has no catalog that is in PostgreSQL: back that up afterwards
-    with pg_dump.
+    The copy has every message that the broker had confirmed when the command began. Keep it as
+    private as the server's own directory. A catalog in PostgreSQL is not copied: back it up
+    afterwards with pg_dump.
     """
     from ciphermq.cli.broker.archive import back_up
     from ciphermq.cli.common.output import bar
@@ -66,11 +66,12 @@ def restore(
 ) -> None:
     """Restore a backup, and check every byte of it.
 
-    A restored broker delivers messages again that were acknowledged after the backup; an Inbox
-    deduplicates them. Restore a catalog in PostgreSQL with pg_restore.
+    Messages in the backup that were acknowledged later are delivered again, and a receiver's Inbox
+    drops these duplicates. Restore a catalog in PostgreSQL with pg_restore.
 
-    The CRL and the access rules are those of the backup, too. Bring them up to date before you
-    start the broker, or keys that were revoked since then connect again.
+    The revocation list (CRL) and the access rules also go back to their state in the backup. Bring
+    them up to date before you start the broker. Otherwise clients that were revoked since the
+    backup can connect again.
     """
     from ciphermq.cli.broker.archive import restore as restore_archive
     from ciphermq.cli.common.output import bar

@@ -24,10 +24,10 @@ def check(
 ) -> None:
     """Check whether a server would start with this configuration and this environment.
 
-    Reads the files that it names too, and opens no journal. Warns of settings that can have no
-    effect, and if RabbitMQ or PostgreSQL is reached over a network without verified TLS. Connects
-    only to engine.management_urls, to warn of RabbitMQ's policies that can lose messages. Lists
-    which protections are on and off.
+    The command also reads the files that the configuration names, but doesn't open the journal. It
+    warns of settings that can have no effect, and of connections to RabbitMQ or PostgreSQL over a
+    network without verified TLS. It connects only to engine.management_urls, to warn of RabbitMQ
+    policies that can lose messages. At the end it lists which security features are on and off.
     """
     from ciphermq.cli.common import protections
     from ciphermq.server.assembly import check_dates
@@ -98,7 +98,7 @@ def check(
 
 
 def show(config: ConfigOption = None, home: HomeOption = None, as_json: JsonOption = False) -> None:
-    """Print every value, from the environment, the file or the defaults.
+    """Print the value of every setting, whether from the environment, the file or a default.
 
     Passwords and keys are not shown.
     """

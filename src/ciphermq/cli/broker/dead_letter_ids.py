@@ -1,7 +1,9 @@
 """Finds dead letters by the ids that an Outbox has given to its messages.
 
-The broker knows only broker ids. An Outbox's ids are sealed, so the receiver's identity has to open
-each dead letter to read them. A message that was sent again has a dead letter for each copy.
+Such a message has two ids. The *broker id* is the one under which the broker stores it. The
+Outbox's own id is encrypted with the message, so only the receiver's identity can read it, by
+opening the dead letter. A message that was sent several times can have several dead letters, each
+with a different broker id and the same Outbox id.
 """
 
 from __future__ import annotations
@@ -22,9 +24,10 @@ T = TypeVar("T")
 
 
 async def add_message_ids(client: Client, dead: str, rows: list[dict[str, Any]]) -> None:
-    """Add `ids` to those rows of `read_batches` that this client can open.
+    """Add the ids that the sender knows, as `ids`, to each listed batch that `client` can open.
 
-    Missing rights or keys are no error, because a listing must work without them.
+    `rows` are the result of `read_batches`. Missing rights or keys are no error, because a listing
+    must work without them.
     """
     with suppress(AccessRefused, Unavailable, ReceiverFault):
         await _open_rows(client, dead, rows)
@@ -33,8 +36,9 @@ async def add_message_ids(client: Client, dead: str, rows: list[dict[str, Any]])
 async def for_each_copy(
     client: Client, dead: str, wanted: str, act: Callable[[str], Awaitable[T]]
 ) -> list[T]:
-    """Call `act` with the broker id of each dead letter that `wanted` names, and return the
-    results. `wanted` is a broker id or a message's id.
+    """Call `act` with the broker's id of each dead letter that `wanted` names; return the results.
+
+    `wanted` is either the broker's id of a dead letter, or the id that an Outbox gave the message.
 
     Raises `NotFound` if there is no such dead letter, and `UsageError` if `wanted` names the dead
     letters of several senders.
@@ -56,20 +60,23 @@ async def for_each_copy(
 
 
 async def _check_no_decoy(client: Client, dead: str, wanted: str) -> None:
-    """Raise `UsageError` if `wanted` is one sender's broker id and another sender's message id.
+    """Raise `UsageError` if `wanted` could name the dead letters of two different senders.
 
-    A sender chooses its broker ids. So a client that knows a message's id can publish a decoy under
-    that id, and the command would act on the decoy and leave the real dead letter.
+    `wanted` may be the id that an Outbox gave to a message, or the id under which the broker stores
+    a message. Senders choose both kinds of id. So a client that knows another sender's Outbox id
+    can publish a decoy with that value as its broker id. The command would then act on the decoy,
+    and leave the real dead letter.
     """
     from ciphermq.deployment import ADMINISTRATOR
 
-    # The administrator normally can't open dead letters, and so is spared the listing.
+    # The check has to open dead letters, which the administrator normally can't. So skip it.
     if client.name == ADMINISTRATOR:
         return
     try:
         message_id = str(uuid.UUID(wanted.strip()))
         rows, _ = await read_batches(client, dead, None, 0)
-    # A broker id must also work without a listing. Acting on it reports any real fault.
+    # Skip the check if the dead letters can't be listed, because a broker id must work even then.
+    # If something is really wrong, the caller's action reports it.
     except (ValueError, AccessRefused, NotFound, Unavailable):
         return
     senders = {row["sender"] for row in rows if message_id in row.get("broker_ids", ())}
@@ -101,7 +108,8 @@ async def _find_copies(client: Client, dead: str, wanted: str, not_found: NotFou
     message_id = str(uuid.UUID(wanted.strip()))
     try:
         rows, _ = await read_batches(client, dead, None, 0)
-    # Acting on a broker id doesn't require the right to `peek`, so the client may lack it.
+    # The client may be allowed to act on dead letters but not to list them. Then only a broker id
+    # works, so report that no dead letter has this one.
     except AccessRefused:
         raise not_found from None
     await _open_rows(client, dead, rows)
@@ -137,8 +145,8 @@ def _may_open(client: Client, row: dict[str, Any]) -> bool:
     from ciphermq.deployment import ADMINISTRATOR
     from ciphermq.protocol.ids import group_owner
 
-    # A group's members are known only from its record, which is not at hand here. So treat every
-    # client as a possible member, except the administrator, who rarely is one.
+    # A batch may be addressed to a group, whose members we don't know here. So treat every client
+    # as a possible member, except the administrator, who rarely is one.
     may_be_member = client.name != ADMINISTRATOR
     return any(
         client.name in (receiver, group_owner(receiver))

@@ -68,7 +68,8 @@ def list_dead(
 ) -> None:
     """List dead letters and their reasons. `dead` alone does the same.
 
-    With the receiver's --identity, it shows each message under the id that its sender knows.
+    If --identity names the receiver, each message is listed under the id that its sender knows,
+    such as an Outbox's id. Otherwise the broker's ids are shown.
     """
     from ciphermq.protocol.ids import DEAD_PREFIX
 
@@ -110,10 +111,10 @@ def show(
     ] = 10,
     as_json: JsonOption = False,
 ) -> None:
-    """Open the oldest dead letters, or one. They stay in their queue, and no receipt is sent.
+    """Decrypt and show the oldest dead letters, or the one with the given ID.
 
-    Only their receiver can open them: name it with --identity. The command fails if it can open
-    none of them.
+    Only their receiver can decrypt them, so name the receiver with --identity. The command fails if
+    it can decrypt none. The dead letters stay in their queue, and no receipt is sent.
     """
     dead = dead_queue(queue)
 
@@ -189,7 +190,8 @@ def drop(
         try:
             return len(await for_each_copy(client, dead, message_id, drop_one))
         except NotFound:
-            # Without the note, an operator would conclude that the dead letter is gone.
+            # The dead letter may be in the queue of one of the client's topics. Say so, or the
+            # operator would conclude that it is gone.
             print_note(await note_on_topics(client, dead))
             raise
 
@@ -210,9 +212,10 @@ def redrive(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Put a queue's dead letters back where they were, unchanged, after the cause is corrected.
+    """Move dead letters back into their queue, unchanged, once you have fixed the cause.
 
-    A dead letter stays if its queue is full, is deleted, or now belongs to another client.
+    A dead letter is not moved if its original queue is full, was deleted, or now belongs to another
+    client.
     """
     dead = dead_queue(queue)
 

@@ -54,7 +54,7 @@ def list_exchanges(access: ConnectionOptions, as_json: JsonOption = False) -> No
 @group.command()
 @with_administration
 def bindings(access: ConnectionOptions, as_json: JsonOption = False) -> None:
-    """List which exchange leads to which queue."""
+    """List the bindings: which exchange routes which key to which queue."""
     rows = list_rows(access, "bindings")
     if as_json:
         print_json(rows)

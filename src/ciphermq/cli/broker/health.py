@@ -85,9 +85,10 @@ def _configured(path: Path) -> tuple[str, Address | None]:
 
 
 def _ask(url: str, what: str, timeout: float, expected: Address | None) -> tuple[int, str]:
-    """Ask for the health and return HTTP status and text.
+    """Request ``/health/WHAT`` from `url`, and return the response's status and text.
 
-    Raises `ConnectFailed` if nothing answers, or another broker does.
+    Raises `ConnectFailed` if nothing answers, or if `expected` is given and the answer is not from
+    the broker with that address.
     """
     from http.client import HTTPConnection, HTTPException, InvalidURL
 

@@ -35,7 +35,11 @@ DirectoryArgument = Annotated[
 
 
 def locate(path: Path) -> tuple[Path, BrokerStorage | None]:
-    """Return the journal that a path stands for, and the rest of its broker's state, if any."""
+    """Find a broker's journal, given a configuration file or a directory that the user has named.
+
+    Return the journal's directory and the broker's storage as a whole. The storage is None if
+    `path` is a journal on its own, outside a data directory.
+    """
     from ciphermq.server.journal import OsFiles, tools
     from ciphermq.server.settings import load_server_settings
     from ciphermq.server.settings.server import JOURNAL_DIRECTORY
@@ -50,7 +54,7 @@ def locate(path: Path) -> tuple[Path, BrokerStorage | None]:
         return storage.journal, storage
     data = path
     if not (path / JOURNAL_DIRECTORY).is_dir():
-        # A journal can be checked without a valid configuration.
+        # Ignore a missing or invalid configuration, because a journal can be checked without it.
         with contextlib.suppress(ConfigError):
             storage = configured(path / CONFIG)
             return storage.journal, storage
@@ -68,8 +72,10 @@ def locate(path: Path) -> tuple[Path, BrokerStorage | None]:
 
 
 def _inspect(storage: BrokerStorage | None) -> Inspection:
-    """Check the broker's storage except for the journal's contents. A SQLite catalog is read
-    whole."""
+    """Look for missing parts of the broker's storage, and for damage in a SQLite catalog.
+
+    The journal's contents are not checked here.
+    """
     import asyncio
 
     from ciphermq.server.catalog.copying import find_damage
@@ -94,9 +100,9 @@ def _problems(found: Inspection) -> list[Problem]:
 
 @group.command()
 def verify(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
-    """Read the whole journal and list what is damaged or missing, also of the catalog and its key.
+    """Check the whole journal, the catalog and its key, and list what is damaged or missing.
 
-    Changes nothing; a broker may be running.
+    The command changes nothing, and a broker may be running.
     """
     import msgspec
 
@@ -144,9 +150,9 @@ def repair(
 ) -> None:
     """Accept the loss of what is damaged or missing, so that the broker starts with the rest.
 
-    Copies everything undamaged into a new journal, and keeps the old files beside it. Sets a
-    catalog aside that is damaged or whose key is lost. Deletes nothing. The broker must be stopped.
-    Run it as the broker's user.
+    The command copies everything undamaged into a new journal, and keeps the old files beside it.
+    If the catalog is damaged or its key is lost, the catalog is moved aside. Nothing is deleted.
+    The broker must be stopped. Run it as the broker's user.
     """
     import msgspec
 
@@ -197,7 +203,7 @@ def start_empty(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Let a broker that has had data start with an empty data directory.
+    """Let a broker whose data is lost start again with an empty data directory.
 
     Such a broker normally refuses to start, because its volume may merely be unmounted. The command
     deletes nothing, and refuses a directory that has data. Run it as the broker's user.
@@ -245,7 +251,10 @@ def _warn_of_lost_crls(storage: BrokerStorage) -> None:
 
 @group.command()
 def stats(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
-    """Show the size and counts of each segment. Changes nothing; a broker may be running."""
+    """Show the size and record counts of each of the journal's files (segments).
+
+    The command changes nothing, and a broker may be running.
+    """
     import msgspec
 
     from ciphermq.server.journal import tools

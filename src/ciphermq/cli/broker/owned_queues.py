@@ -15,7 +15,8 @@ async def delete_owned(
 ) -> dict[str, int]:
     """Delete all queues of `owner`, and return how many messages each had.
 
-    All queues are checked before any is deleted, so that the service still works after a refusal.
+    All queues are checked before any is deleted. So if one check fails, the owner still has all its
+    queues and can keep working.
     """
     queues = [row async for row in client.rows("queues")]
     names = (owner, DEAD_PREFIX + owner)
@@ -44,7 +45,8 @@ async def delete_owned(
 async def _check_receipts_read(client: Client, row: dict[str, Any], owner: str) -> None:
     """Raise `PreconditionFailed` if the queue `row` may hold unread receipts from `owner`.
 
-    A receipt is void once its signer is revoked. The message's sender would then wait forever.
+    `owner` is being retired, so its certificate will probably be revoked next, which invalidates
+    its receipts. A sender that has not read its receipt by then would wait for ever.
     """
     if (sender := receipt_queue_owner(row["name"])) in (None, owner) or not _count(row):
         return
@@ -61,5 +63,5 @@ def _count(row: dict[str, Any]) -> int:
 
 
 def _has_only_answers(queue: str) -> bool:
-    """Return whether `queue` holds receipts or replies, which matter only to the retired client."""
+    """Return whether `queue` is for receipts or replies, which only its owner has any use for."""
     return bool(receipt_queue_owner(queue) or reply_queue_owner(queue))

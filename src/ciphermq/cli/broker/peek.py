@@ -34,7 +34,7 @@ def peek(
     show_all: AllOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show the headers of a queue's first batches. Only their receiver can see more."""
+    """List a queue's first batches without consuming them. Their contents stay encrypted."""
     rows, note = peek_batches(access, queue, None if show_all else count, skip)
     if as_json:
         print_json(rows)
@@ -44,8 +44,7 @@ def peek(
 
 
 async def has_no_dead_letters(client: Client, dead: str) -> bool:
-    """Return whether `dead` is the dead-letter queue of an existing queue, but doesn't exist
-    yet."""
+    """Return whether the dead-letter queue `dead` doesn't exist, although its main queue does."""
     from ciphermq.protocol.ids import DEAD_PREFIX
 
     async def exists(name: str) -> bool:
@@ -55,9 +54,10 @@ async def has_no_dead_letters(client: Client, dead: str) -> bool:
 
 
 async def note_on_topics(client: Client, dead: str) -> str:
-    """Return a note that names the topic queues of an inbox's owner that have dead letters.
+    """Return a hint that a client has further dead letters, in the queues of its topics.
 
-    Return "" if there are none, or if `dead` is not the dead-letter queue of an inbox.
+    Each topic that a client handles has its own queue and its own dead letters. Return "" if none
+    of them has dead letters, or if `dead` is not the dead-letter queue of a client's inbox.
     """
     from ciphermq.protocol.ids import DEAD_PREFIX, is_client_id, topic_queue
 
@@ -82,15 +82,16 @@ async def _read_pages(
     more = f"there are more batches than these {most}: use --all, or --skip {skip + most}"
     start = (skip, 0, 0)
     while True:
-        # One further row shows whether there are more.
+        # Ask for one batch more than needed, to learn whether the queue has more.
         wanted = limits.MAX_PEEK if start[1] else min(skip + most + 1 - start[0], limits.MAX_PEEK)
         page = await client.ask(Peek, again=True, queue=queue, batches=wanted, start=start)
         if not page:
             return rows, ""
         if "next" not in page[0]:
             break
-        # A batch has one row for each reason for which its messages became dead letters. It still
-        # counts as one batch, as it does for --skip.
+        # A batch has several rows if its messages became dead letters for different reasons.
+        # --count and --skip count batches, so compare the broker's position, not the number of
+        # rows.
         for row in page:
             if start[0] >= skip + most:
                 return rows, more

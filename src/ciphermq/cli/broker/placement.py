@@ -1,4 +1,8 @@
-"""Where a restore puts each file, if the restored configuration names places outside its target."""
+"""Decides where ``ciphermq restore`` puts each file of a backup.
+
+The backup's configuration may name paths outside the target directory. Such files are either
+restored to those paths, or the configuration is rewritten to keep them in the target.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ _SETTINGS: Final = {
     "rabbitmq-ca.crt": ("engine", "ca_cert_path"),
     _DATA: ("storage", "directory"),
 }
-"""The setting that contains the path of each part, by the part's name in a backup."""
+"""Maps each name in a backup to the section and key of the setting that holds its path."""
 _LOGS: Final = {
     "logs": ("logging", "directory"),
     "logs/info.log": ("logging", "info_file_path"),
@@ -62,9 +66,10 @@ def single_files(settings: ServerSettings) -> dict[str, Path]:
 
 
 class Placement:
-    """The paths to which a backup's parts are restored, as the configuration `config` gives them.
+    """Works out where a backup's files are restored to, from the restored configuration `config`.
 
-    The configuration is in a temporary directory, which becomes `target` at the end.
+    During the restore, `config` is in a temporary directory, which is renamed to `target` at the
+    end.
     """
 
     def __init__(self, config: Path, target: Path) -> None:
@@ -84,17 +89,21 @@ class Placement:
         self.catalog = self.data / self.settings.storage.catalog_path.name
 
     def _during_restore(self, path: Path) -> Path:
-        """Map a path in the target, which doesn't exist yet, to the temporary directory."""
+        """Return where `path` is while the restore runs.
+
+        The target directory doesn't exist yet, so a path in it is mapped to the temporary
+        directory. Other paths are only resolved.
+        """
         path = path.resolve()
         inside = path.is_relative_to(self._target)
         return self._work / path.relative_to(self._target) if inside else path
 
     def is_outside(self, path: Path) -> bool:
-        """Whether a path is not in the target."""
+        """Return whether `path` is outside the temporary directory that is being restored into."""
         return not path.is_relative_to(self._work)
 
     def outside(self) -> dict[str, Path]:
-        """Return the parts that go outside of the target."""
+        """Return the configured paths outside the target directory, by their names in a backup."""
         return {name: path for name, path in self._paths.items() if self.is_outside(path)}
 
     def of(self, name: str) -> Path:
@@ -102,19 +111,22 @@ class Placement:
         if name == CATALOG:
             return self.catalog
         if name == CRL and self._has_crl:
-            return self.data / CRL_CACHE  # the broker uses the newer of the two
+            # A CRL exists already, so restore the backup's into the cache; the broker uses the
+            # newer one.
+            return self.data / CRL_CACHE
         if name == postdated_path(Path(CRL)).name:
             return postdated_path(self.data / CRL_CACHE)
         if name in self._paths and name != _DATA:
             return self._paths[name]
         directory, _, file = name.partition("/")
-        # A manifest that somebody has changed must not write to other places.
+        # An attacker may have changed the manifest. Its names must not lead out of the journal's
+        # directory.
         if directory != JOURNAL or file in {"", ".."} or file != Path(file).name:
             raise StoreError(f"the manifest names {name!r}, which is no file of a backup")
         return self.journal / file
 
     def bring_inside(self) -> list[str]:
-        """Change the configuration so that all parts are in the target; return what was changed.
+        """Rewrite the configuration's paths to lie in the target directory; describe the changes.
 
         A path that the environment sets is left alone, because the environment overrides the file.
 

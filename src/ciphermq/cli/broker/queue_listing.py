@@ -1,4 +1,4 @@
-"""Prints the list of queues: whole for a pipe, and fitted to the width of a terminal."""
+"""Prints the list of queues. On a terminal, the list is shortened to fit the width."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ def print_queues(queues: Sequence[Mapping[str, Any]], prefix: str) -> None:
         columns.remove("delayed")
     note = ""
     if sys.stdout.isatty():
-        # A prefix such as `shop/` asks for a client's internal queues.
+        # With a prefix such as `shop/`, the user is asking for that client's internal queues, so
+        # list each one.
         lines = lines if "/" in prefix else _fold_receipt_queues(lines)
         columns, note = _fit_terminal(columns, lines)
     print_table(columns, ([line[column] for column in columns] for line in lines))
@@ -66,7 +67,10 @@ def _line(queue: Mapping[str, Any]) -> _Line:
 
 
 def _fold_receipt_queues(lines: list[_Line]) -> list[_Line]:
-    """Replace the receipt queues by one last line with their sums. A paused queue stays."""
+    """Replace the lines of the queues that hold receipts with one last line of their totals.
+
+    A paused queue keeps its own line.
+    """
     from ciphermq.protocol.ids import receipt_queue_owner
 
     kept, folded = [], []

@@ -46,8 +46,9 @@ def list_queues(
 ) -> None:
     """List queues and how many messages wait in them. `queues` alone does the same.
 
-    On a terminal, the services' internal receipt queues share one line. A prefix such as `shop/`
-    lists those of one service.
+    Services get the receipts for their messages through internal queues. On a terminal, those
+    queues are summed up in one line. To list each internal queue of the service `shop`, give the
+    prefix `shop/`.
     """
     rows = list_rows(access, "queues", prefix)
     if as_json:
@@ -181,10 +182,11 @@ def update(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Change the limits of a queue or an inbox, and show it. Other properties stay as they are.
+    """Change the settings of a queue or an inbox, and show the result.
 
-    A lower limit drops no message, but a shorter --ttl applies to those that wait, too. Programs
-    may go on declaring the queue as before.
+    Settings that you don't name stay as they are. Lowering a limit drops no message, but a shorter
+    --ttl also applies to the messages that are already waiting. Programs can still declare the
+    queue with its former settings.
     """
     changes = _given(
         max_messages,
@@ -318,8 +320,8 @@ def delete(
 ) -> None:
     """Delete a queue and all its messages.
 
-    --owner is for a client that is retired. With --if-empty, it also refuses while another client
-    has not read a receipt from that client.
+    Use --owner to delete all queues of a client that you retire. With --if-empty too, the command
+    refuses as long as another client has an unread receipt from the retired one.
     """
     from ciphermq.protocol.cmq2 import frames
 

@@ -54,7 +54,7 @@ def service_unit(
     mounts: Path | None,
     installs: bool,
 ) -> str:
-    """Return the service's unit. Its `user` is by default the owner of the CA's directory.
+    """Return the unit that runs ``ciphermq ca renew``, by default as the CA directory's owner.
 
     If `installs` is true, also check that the passphrase command opens the CA, and that the unit's
     user can reach its files.
@@ -81,8 +81,8 @@ def service_unit(
             passphrase_file, needed="the timer needs the CA's passphrase"
         )
         command += option
-        # Try the passphrase now, or a wrong one would show only in systemd's journal, at the next
-        # full hour.
+        # Test the passphrase now, because otherwise a wrong one would show only in systemd's
+        # journal, at the next full hour.
         if passphrase_file is not None:
             unlock_authority(deployment, passphrase_file)
         elif installs:
@@ -92,8 +92,8 @@ def service_unit(
         raise UsageError(reason)
     protection = systemd.hardening([Path(words[0]), *writable])
     if "PrivateTmp" not in protection:
-        # Each run needs a temporary directory for its own key, and the unit makes all directories
-        # but its writable ones read-only.
+        # `ca renew` writes a short-lived key to a temporary directory. This unit has no private
+        # /tmp, and can write only to its `writable` directories. So use the CA's directory.
         secret += systemd.variable("TMPDIR", str(deployment.ca))
     return _SERVICE.format(
         user=user,

@@ -1,4 +1,4 @@
-"""Runs the broker for ``ciphermq server``, handles signals, and restarts it for a move."""
+"""Runs the broker for ``ciphermq server``, and handles its signals and restarts."""
 
 from __future__ import annotations
 
@@ -38,11 +38,12 @@ def serve(
 ) -> None:
     """Run a broker until it is stopped. `settings` were loaded from the file `config`.
 
-    When the queues are to move to another engine, the broker restarts with the file's current
-    contents. If that restart fails, the broker continues with its former settings.
+    An operator can ask to move the queues to another storage engine (the journal or RabbitMQ). The
+    broker then restarts with the file's current contents. If that restart fails, the broker
+    continues with its former settings.
 
-    An `attended` broker stops when its terminal is closed. Raises the error that keeps the broker
-    from starting or going on.
+    If `attended` is true, the broker stops when its terminal is closed. Any error that keeps the
+    broker from starting or running is raised.
     """
     former: list[ServerSettings] = []  # the settings to fall back to until a server is ready
     with server_present(settings.storage.directory):
@@ -72,7 +73,7 @@ async def _serve(
     attended: bool,
     ready: Callable[[], None],
 ) -> bool:
-    """Run a broker; return whether it ended only because its queues are to move.
+    """Run a broker, and return whether it must restart to move its queues to another engine.
 
     `ready` is called when clients can connect.
     """
@@ -121,8 +122,9 @@ async def _serve(
 def _tune_gc() -> None:
     """Make the garbage collector skip the objects created during the start, and run less often.
 
-    Modules and queues live as long as the process. Scanning them all takes 50 ms, in which
-    nobody is served. A message makes many objects, but no cycles.
+    Modules and queues live as long as the process. Scanning them all takes 50 ms, in which no
+    client is served. Handling a message creates many objects but no reference cycles, so frequent
+    collections would free little.
     """
     gc.unfreeze()  # an earlier broker in this process may have left frozen garbage
     gc.collect()
@@ -131,9 +133,9 @@ def _tune_gc() -> None:
 
 
 def _asked_to_stop(stop: asyncio.Event, asked: list[float]) -> None:
-    """Stop the broker, or end the process at the second request.
+    """Handle SIGTERM or SIGINT: the first stops the broker cleanly, and a second exits at once.
 
-    `asked` has the times of the requests.
+    `asked` has the times at which the earlier signals arrived.
     """
     now = time.monotonic()
     if asked and now - asked[0] > SAME_REQUEST:

@@ -37,7 +37,8 @@ def server(
     To override a value of the configuration, set the environment variable CIPHERMQ_SECTION__KEY,
     such as CIPHERMQ_SERVER__ADDRESS.
     """
-    # A SIGHUP to reload files would otherwise kill a server that is starting or stopping.
+    # SIGHUP asks the server to reload its files. Ignore it while the server starts or stops,
+    # because it would then kill the process.
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     attended = before is not signal.SIG_IGN and has_terminal()  # nohup ignores SIGHUP
 

@@ -31,7 +31,7 @@ _SERVICE_OPTIONS: Final = {"--url", "--passphrase-file"}
 
 
 class UnitMaker(Protocol):
-    """Makes the unit of an extension's program."""
+    """A function that makes the systemd unit for an extension's program, such as the proxy."""
 
     def __call__(self, *, name: str, user: str, config: Path | None) -> str:
         """Return the text of the unit `name`. `config` is the value of ``--config``."""
@@ -151,11 +151,11 @@ def install(
     /var/lib/ciphermq-proxy unless `--config` names another file. `renewal`, on the CA's machine,
     is a timer that runs `ciphermq ca renew` every hour; `--url` and `--mounts` are for that.
 
-    A service is named as for `ciphermq run`, and runs in the current directory. Its user gets the
-    identity in CIPHERMQ_IDENTITY, or else the one with the module's name. Its variables go into
-    /etc/default/UNIT.
+    Name your own service as for `ciphermq run`. It runs in the current directory, with the identity
+    in CIPHERMQ_IDENTITY, or else the identity that has the module's name. That identity is given to
+    the unit's user. Put the service's environment variables into /etc/default/UNIT.
 
-    Without `--now` it starts nothing, makes no user and changes no owner.
+    Without `--now`, the command starts nothing, creates no user and changes no file's owner.
     """
     programs = programs or ["broker"]
     options = {
@@ -276,7 +276,7 @@ def _run(step: str) -> None:
 
 
 def _check_name(name: str, option: str) -> None:
-    """Accept only names that systemd and useradd accept, so that no text becomes a setting."""
+    """Refuse a name that systemd or useradd wouldn't accept, or that could inject a setting."""
     plain = name.replace("-", "").replace("_", "")
     if not (plain.isascii() and plain.isalnum() and not name.startswith("-") and len(name) <= 32):
         raise UsageError(f"{option} {name!r}: use up to 32 letters, digits, - and _")
@@ -317,8 +317,9 @@ def _broker_unit(config: Path, name: str, user: str) -> systemd.Unit:
     # user.
     broker = {config.parent, settings.storage.directory}
     places = [path for path in outermost if path in broker or not path.exists()]
-    # When root runs `backup` or `health`, they refuse to run commands from a file that the broker's
-    # user can change. So a configuration with secret commands must belong to root.
+    # A configuration can name shell commands that fetch secrets. When root runs a command such as
+    # `ciphermq backup`, it refuses to run them from a file that the broker's user can change. So
+    # such a configuration must belong to root.
     guarded = config if settings.secret_commands else None
     return systemd.Unit(name, text, user, owned=places, needed=places or [config], guarded=guarded)
 
@@ -350,12 +351,12 @@ def _steps(units: Sequence[systemd.Unit], *, installs: bool) -> list[str]:
 
 
 def _directories_to_open(unit: systemd.Unit) -> list[Path]:
-    """Return the deployment's directories that must be opened for the unit's user to pass through.
+    """Return the deployment's directories that need `chmod a+rx`, for the unit's user to enter.
 
-    `ciphermq init` makes these directories private. When one server runs everything, each user must
-    pass through them to reach its own files. Opening a directory reveals only names, provided that
-    all its entries are private too. So a directory with a readable entry, such as a passphrase
-    file, stays closed.
+    `ciphermq init` makes these directories private. But when one machine runs the broker and the
+    services, each unit's user must pass through them to reach its own files. If all entries of a
+    directory are private, the wider permissions reveal only their names. A directory with a
+    readable entry, such as a passphrase file, is left out.
     """
     from ciphermq.deployment import Deployment
 
@@ -372,7 +373,7 @@ def _has_only_private_entries(directory: Path) -> bool:
     """Return whether other users could read nothing in `directory`, and warn if they could."""
     for entry in directory.iterdir():
         if entry.name == "identities":
-            continue  # an earlier installation may have opened it
+            continue  # installing another unit may have made this directory readable
         if entry.lstat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
             print(
                 f"warning: {directory} stays closed to the unit's user, since other users could "

@@ -30,8 +30,9 @@ def status(
 ) -> None:
     """Show the broker's counters: server, engine, journal, catalog and log.
 
-    Warnings go to standard error: certificates and CRLs that expire soon, on the
-    broker or in the deployment directory here, and the command that renews them."""
+    The command also warns on standard error of certificates and CRLs that expire soon, and says how
+    to renew them. It checks those of the broker and of the local deployment directory.
+    """
     from ciphermq.protocol.cmq2 import frames
 
     if connections or consumers:
@@ -70,8 +71,8 @@ def _local_expiry_warnings(access: ConnectionOptions) -> list[str]:
         except CipherMQError as error:
             found.append(str(error))
         else:
-            # `identity mount --state` leaves behind a copy without sealing keys. That copy is no
-            # longer used, so its warnings don't matter.
+            # `ciphermq identity mount --state` moves an identity's decryption keys away. The copy
+            # that stays behind without them is no longer used, so its warnings don't matter.
             found += about["warnings"] if about["sealing_keys"] else []
     return found
 

@@ -20,7 +20,7 @@ _SHARED_TEMPORARY: Final = (Path("/tmp"), Path("/var/tmp"))  # noqa: S108  (noth
 
 
 class Unit(NamedTuple):
-    """The unit of a program that keeps running, and the files that its user needs."""
+    """The systemd unit of a long-running program, with the files that the unit's user needs."""
 
     name: str
     text: str
@@ -34,7 +34,7 @@ class Unit(NamedTuple):
 
 
 def executable(name: str, module: str) -> list[str]:
-    """Return the words that run this installation's command `name`.
+    """Return the start of a command line that runs this installation's program `name`.
 
     The path is absolute, because systemd doesn't search a user's PATH. If the command is not
     installed, Python runs `module` instead.
@@ -50,7 +50,7 @@ def hardening(paths: Sequence[Path]) -> str:
     def inside(places: Iterable[Path]) -> bool:
         return any(path.is_relative_to(place) for path in needed for place in places)
 
-    # Devices stay visible, since a key may be on a token.
+    # PrivateDevices is not set, because a key may be on a hardware token.
     lines = [
         "NoNewPrivileges=yes",
         "CapabilityBoundingSet=",
@@ -73,9 +73,10 @@ def hardening(paths: Sequence[Path]) -> str:
 
 
 def passphrase(file: Path | None, *, needed: str) -> tuple[str, str]:
-    """Return the unit's line that provides a passphrase, and the command's option for it.
+    """Return a line for the unit and an option for its command, which pass on a passphrase.
 
-    If there is neither a file nor a key service, raises a `UsageError` that begins with `needed`.
+    The passphrase comes from `file`, or else from the command in `PASSPHRASE_COMMAND`. If there is
+    neither, this raises a `UsageError` whose message begins with `needed`.
     """
     if file is not None:
         if not file.is_file() or not str(file).isprintable():
@@ -104,8 +105,8 @@ def owner(path: Path) -> str:
 def unreachable(user: str, paths: Iterable[Path], *, opened: Sequence[Path] = ()) -> str | None:
     """Return why `user`'s unit can't reach this installation or one of `paths`, or None if it can.
 
-    A unit has no capabilities, so the modes of directories count for root too. The directories
-    `opened` are not checked, because the installation changes their modes.
+    A hardened unit has no Linux capabilities, so the modes of directories apply even to root. The
+    directories `opened` are not checked, because the installation changes their modes.
     """
     skipped = {directory.resolve() for directory in opened}
     for path in (*paths, Path(sys.executable), Path(__file__)):

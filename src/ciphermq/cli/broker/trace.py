@@ -23,8 +23,9 @@ def trace(
 ) -> None:
     """Show what became of a message's batch: published, delivered, acknowledged, dead.
 
-    The broker keeps this for some days, for each batch, without content. A message of CipherMQ
-    1.x has its own row and id (the header `message_id` where it was received).
+    The broker keeps this history for some days, without the messages' contents. A message of
+    CipherMQ 1.x is not part of a batch: trace it by the id that its receiver finds in the header
+    `message_id`.
     """
     from ciphermq.protocol.ids import batch_of
     from ciphermq.protocol.v1_format import is_message_id

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 def load_identity(access: ConnectionOptions, *, administers: bool = False) -> Identity:
-    """Open the selected identity and its keys, and print its warnings, such as of an expiry.
+    """Load the identity that the options select, and print warnings such as a near expiry.
 
     With `administers`, the default is the administrator's identity, if it is on this machine.
     """
@@ -118,12 +118,15 @@ def administer(access: ConnectionOptions, work: Callable[[Client], Awaitable[T]]
 
 
 def ask(access: ConnectionOptions, kind: type[Request], **members: Any) -> Any:
-    """Send a request of `kind` through `administer`, and return the answer or raise the refusal."""
+    """Connect as `administer` does, send one request of the class `kind`, and return the answer.
+
+    `members` are the request's fields. If the broker refuses, its error is raised.
+    """
     return administer(access, lambda client: client.ask(kind, **members))
 
 
 def list_rows(access: ConnectionOptions, what: str, prefix: str = "") -> list[dict[str, Any]]:
-    """Return the rows of one of the broker's lists whose names begin with `prefix`."""
+    """Ask the broker to list `what`, such as "queues", with names that begin with `prefix`."""
 
     async def collect(client: Client) -> list[dict[str, Any]]:
         return [row async for row in client.rows(what, prefix)]

@@ -44,7 +44,7 @@ BrokerWaitOption = Annotated[
 
 
 class ConnectionOptions(NamedTuple):
-    """The identity and the broker that the options name."""
+    """The command-line options that say which broker to connect to, and with which identity."""
 
     identity: str | None
     url: str | None

@@ -47,8 +47,8 @@ _STATUSES: Final[tuple[tuple[type[errors.CipherMQError], int], ...]] = (
     (errors.CertificateError, TRUST),
     (errors.IdentityError, USAGE),
     (errors.InboxError, STORED),
-    # A missing token may come back, so a service manager may retry on this status. A refused PIN
-    # stays wrong, and has status 2.
+    # A missing hardware token may be plugged in again, so it gets a status on which a service
+    # manager retries. A wrong PIN must not be retried, and gets status 2.
     (errors.TokenAway, CONNECTION),
     (errors.KeyServiceFailed, CONNECTION),
     (errors.Refused, REFUSED),
@@ -65,7 +65,7 @@ _STATUSES: Final[tuple[tuple[type[errors.CipherMQError], int], ...]] = (
     (errors.AuditError, STORED),
     (errors.StoreError, STORED),
 )
-"""The first match counts, so subclasses come before their base classes."""
+"""The exit status for each class of error. The first match counts, so subclasses come first."""
 
 
 class Ending:

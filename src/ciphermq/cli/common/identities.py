@@ -85,13 +85,14 @@ def unlock_authority(deployment: Deployment, passphrase_file: Path | None) -> Au
 def open_authority(
     deployment: Deployment, passphrase_file: Path | None, *, mounts: Path | None = None
 ) -> Authority:
-    """Open the CA for a command that signs.
+    """Open the CA for a command that signs, and recover any revocations that it has forgotten.
 
-    `mounts` is a further directory in which the CA's CRLs are installed.
+    A CA that was restored from a backup may lack its latest CRLs. Copies of them are looked for in
+    the deployment's directories, and under the directory `mounts` if that is given.
     """
     authority = unlock_authority(deployment, passphrase_file)
-    # The renewal timer may run as a user who can read only the CA. That must not stop the timer, so
-    # only warn. `glob` then finds nothing.
+    # The renewal timer may run as a user who can read the CA's directory but not the identities.
+    # Renewals must go on, so only warn. The `glob` below then finds nothing.
     if deployment.identities.is_dir() and not os.access(deployment.identities, os.R_OK | os.X_OK):
         typer.echo(f"warning: the CRLs in {deployment.identities} can't be read", err=True)
     places = [deployment.server, deployment.admin, *deployment.identities.glob("*")]
@@ -100,17 +101,17 @@ def open_authority(
 
 
 def _catch_up(authority: Authority, directories: list[Path]) -> None:
-    """Merge into the CA any CRLs in `directories` that it has signed but no longer knows.
+    """Give the CA back the revocations of any newer CRL of its own that is in `directories`.
 
-    That happens when the CA was restored from a backup. The CA's next CRL would otherwise replace
-    those CRLs, and undo their revocations.
+    A CA that was restored from a backup doesn't know the CRLs that it has signed since. Its next
+    CRL would replace those CRLs, and so undo their revocations.
     """
     from ciphermq.client.identity import files
     from ciphermq.crypto.pki import crl_file
 
     installed: set[bytes] = set()
     for path in directories:
-        with suppress(IdentityError):  # the next CRL's distribution repairs or reports it
+        with suppress(IdentityError):  # a bad file is replaced or reported with the next CRL
             installed.update(files.read_crls(path))
     found = crl_file.signed_by(installed, [authority.certificate])
     _warn_of_slow_clock([authority.revocation_list(), *found])
@@ -129,8 +130,9 @@ def _catch_up(authority: Authority, directories: list[Path]) -> None:
 def _warn_of_slow_clock(crls: list[RevocationList]) -> None:
     """Warn if one of `crls` is dated in the future by this machine's clock.
 
-    This is only a warning, for two reasons. The clock may have been ahead earlier and be right now,
-    and only a new CRL repairs that. Also, a revocation must not be delayed.
+    This is only a warning, for two reasons. The clock may be right now and have been ahead when the
+    CRL was signed, and then the fix is to sign a new CRL. Also, refusing could delay an urgent
+    revocation.
     """
     from ciphermq.crypto.pki import dates
 

@@ -14,7 +14,7 @@ from ciphermq._common.telemetry.logger import ROOT, get_logger
 
 @contextmanager
 def logging_to_stderr() -> Iterator[None]:
-    """Print CipherMQ's log while the block runs, unless the application's own handler does."""
+    """Print CipherMQ's log during the block, unless one of the application's handlers prints it."""
     logger, handler = logging.getLogger(ROOT), _console()
 
     def is_not_printed(_: logging.LogRecord) -> bool:
@@ -72,8 +72,7 @@ def log_service_failure(error: Exception) -> None:
 
 
 def _enable_loggers() -> None:
-    """Re-enable CipherMQ's loggers: `logging.config.dictConfig` disables existing ones by
-    default."""
+    """Re-enable CipherMQ's loggers, which an application's `dictConfig` disables by default."""
     for name, each in list(logging.root.manager.loggerDict.items()):
         if name.partition(".")[0] == ROOT and isinstance(each, logging.Logger):
             each.disabled = False

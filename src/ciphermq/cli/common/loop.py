@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run `work` on uvloop and return its result. Ctrl-C cancels `work` and is raised."""
+    """Run `work` on uvloop and return its result. Ctrl-C cancels it, and interrupts the caller."""
     import asyncio
 
     import uvloop

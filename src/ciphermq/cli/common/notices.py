@@ -1,6 +1,7 @@
-"""Prints to standard error when a command waits for the broker or a token, and when that ends.
+"""Tells the user when a command starts and stops waiting for the broker or a hardware token.
 
-The client logs these events, but a command has no log.
+The client library logs these events, but most commands don't show a log. So this module prints them
+to standard error.
 """
 
 from __future__ import annotations

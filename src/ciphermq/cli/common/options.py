@@ -20,7 +20,8 @@ def complete_identities(ctx: typer.Context, incomplete: str) -> list[str]:
     """
     from ciphermq.client.identity import lookup
 
-    # The home comes from --home or the environment. Options after the cursor are not parsed yet.
+    # The deployment's directory comes from --home or the environment. A --home after the cursor has
+    # no effect, because it has not been parsed yet.
     home = ctx.params.get("home")
     try:
         # Typer 0.28 passes text here, later versions a path.

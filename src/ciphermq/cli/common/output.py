@@ -17,8 +17,8 @@ from ciphermq._common.escaping import printable as printable  # noqa: PLC0414 - 
 
 def print_json(value: Any) -> None:
     """Print a value as one line of JSON on standard output; bytes as hexadecimal digits."""
-    # This is one write even when Python doesn't buffer, so no other process's output can split the
-    # line.
+    # Unbuffered, `print` would write the line feed separately. Use one write, so that another
+    # process's output can't land in the middle of the line.
     sys.stdout.write(f"{json_text(value)}\n")
     sys.stdout.flush()
 
@@ -26,7 +26,8 @@ def print_json(value: Any) -> None:
 def json_text(value: Any) -> str:
     """Encode a value as one line of JSON that is safe to show on a terminal."""
     text = json.dumps(value, ensure_ascii=False, default=_plain)
-    # JSON escapes the control characters of ASCII only.
+    # `json.dumps` escapes only ASCII's control characters, so escape the other unprintable ones
+    # here.
     return text if text.isprintable() else "".join(map(_json_character, text))
 
 
@@ -78,8 +79,11 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
 
 
 def _column_widths(rows: Sequence[Sequence[str]], available: int) -> list[int] | None:
-    """Return the columns' widths in a table of `available` characters, or None if there are no
-    widths that keep each word, and each cell of the first column, on one line."""
+    """Return the columns' widths for a table that is `available` characters wide.
+
+    Return None if the table can't fit without breaking a word, or wrapping a cell of the first
+    column.
+    """
     from rich.cells import cell_len
 
     columns = list(zip(*rows, strict=False))
@@ -106,9 +110,7 @@ def _wrapped(cell: str, width: int) -> str:
 
 
 def print_note(note: str) -> None:
-    """Print a remark about a listing, unless it is empty, to standard error, which no script
-    parses.
-    """
+    """Print a non-empty `note` to standard error, where it doesn't disturb a script's parsing."""
     if note:
         sys.stdout.flush()
         print(printable(f"ciphermq: {note}"), file=sys.stderr)
@@ -177,8 +179,10 @@ Progress = Callable[[int, int | None], None]
 
 @contextmanager
 def bar(what: str, *, shown: bool = True) -> Iterator[Progress | None]:
-    """Show a progress bar in bytes. Yields the function to call with each advance, or None when
-    nothing is shown."""
+    """Show a progress bar that counts bytes, if `shown` is true and standard error is a terminal.
+
+    Yield the function that updates the bar, or None if there is no bar.
+    """
     if not shown or not sys.stderr.isatty():
         yield None
         return

@@ -24,8 +24,10 @@ _ATTEMPTS: Final = 3
 """How many times a user may type an existing passphrase."""
 
 _asked = False
-"""Whether a prompt has been shown already. From then on, waiting input is taken to be the user's
-typing and not a paste.
+"""Whether this command has already prompted for a passphrase.
+
+Before the first prompt, input that is already waiting is refused as pasted text. After it, such
+input is taken to be the user typing ahead.
 """
 
 IDENTITY_VARIABLE: Final = "CIPHERMQ_IDENTITY_PASSPHRASE"
@@ -83,7 +85,11 @@ def given_passphrase(path: Path | None) -> str | None:
 
 
 def given_for_identity(file: Path | None) -> str | None:
-    """Like `given_passphrase`, for an identity's keys in a command that also opens the CA."""
+    """Return an identity's passphrase from `file` or the environment, or None.
+
+    Commands that also open the CA use this, because `given_passphrase` then returns the CA's
+    passphrase.
+    """
     if file is not None:
         return read_passphrase_file(file)
     return key_service.from_environment(IDENTITY_VARIABLE)
@@ -102,8 +108,9 @@ def existing(
 def unlock(
     file: Path | None, what: str, open_with: Callable[[str | None], _T], *, needed: bool
 ) -> _T:
-    """Call `open_with` with the passphrase of `what`, or with None when it is not `needed`, and
-    return its result.
+    """Get the passphrase of `what`, and return the result of calling `open_with` with it.
+
+    If no passphrase is `needed`, `open_with` is called with None.
 
     A user who mistypes the passphrase is asked again. A wrong passphrase from a file or the
     environment fails at once, because a retry would read the same value.
@@ -201,7 +208,7 @@ def _check_no_typeahead(prompt: str) -> None:
     if not sys.stdin.isatty():
         return
     waiting = int.from_bytes(fcntl.ioctl(sys.stdin, termios.FIONREAD, bytes(4)), sys.byteorder)
-    # Up to two extra line feeds are only Enter pressed too often, not pasted text.
+    # One or two waiting bytes probably mean that the user pressed Enter too often, so allow them.
     if not _asked and waiting > len("\n\n"):
         raise PassphraseError(
             f"{prompt[0].lower()}{prompt[1:]}: more text was pasted after this command, and would "
@@ -211,7 +218,7 @@ def _check_no_typeahead(prompt: str) -> None:
 
 
 def _no_command(typed: str) -> str:
-    """Return `typed`, unless it is a command that was pasted after this one."""
+    """Return the passphrase `typed`, or raise `PassphraseError` if it is a pasted command."""
     if typed.startswith("ciphermq "):
         raise PassphraseError(
             "that is a command and not a passphrase, so nothing was made. Run each command alone"

@@ -19,7 +19,7 @@ _NOT_PLAIN: Final = object()
 
 
 def convert_in(command: Any, parent: typer.Context | None = None) -> None:
-    """Make the parameters of a parser, and of its subcommands, convert plain values here."""
+    """Make `command` and its subcommands convert simple values without pydantic."""
     context = typer.Context(command, parent, **command.context_settings)
     for parameter in command.get_params(context):
         if hasattr(parameter, "get_runtime_param"):  # other versions of Typer are left alone
@@ -29,7 +29,11 @@ def convert_in(command: Any, parent: typer.Context | None = None) -> None:
 
 
 class _Conversion:
-    """Stands in for a parameter's `get_runtime_param`, and for what that returns."""
+    """Converts one parameter's value if it is simple, and otherwise leaves that to Typer.
+
+    Typer calls ``parameter.get_runtime_param().coerce(...)``. This object replaces that method, and
+    returns itself when it is called.
+    """
 
     def __init__(self, parameter: Any) -> None:
         self._typers = parameter.get_runtime_param

@@ -1,4 +1,4 @@
-"""Which protections a broker or an identity has, for ``config check`` and ``identity show``."""
+"""Lists which optional security features are on, for ``config check`` and ``identity show``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _SHORT_CRL_DAYS: Final = 14
 
 
 class Protection(NamedTuple):
-    """An optional protection, and whether it is on."""
+    """An optional security feature, and whether it is on."""
 
     name: str
     on: bool
@@ -140,8 +140,8 @@ def _of_certificate(
             f"the certificate lasts at most {_SHORT_CERTIFICATE_DAYS} days",
             f"ciphermq ca enrol {holder} --days 30, then renew the certificate",
         ),
-        # Only the CA knows whether this holder is enrolled, so this shows whether the CA renews at
-        # all.
+        # Only the CA knows whether this particular certificate is set to renew automatically. The
+        # CRL shows only whether the CA renews any certificates.
         Protection(
             "self_renewal",
             any(crl.grace_days is not None for crl in crls),

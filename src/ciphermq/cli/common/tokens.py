@@ -88,7 +88,7 @@ Pkcs1Option = Annotated[
 
 
 def pin(file: Path | None, what: str) -> Pin:
-    """Get the PIN of `what`."""
+    """Return the PIN of the token `what`, from `file`, the environment or a prompt."""
     from ciphermq.crypto.keystore.pkcs11 import pin as sources
 
     if file is not None:
@@ -104,10 +104,10 @@ def pin(file: Path | None, what: str) -> Pin:
 
 
 def identity_pin(path: Path, file: Path | None) -> Pin | None:
-    """Return the PIN of the token of the identity in `path`, or None if no PIN must be passed.
+    """Return the PIN for the hardware token that the identity in `path` uses.
 
-    That is the case if the identity has no token, or if its settings name the PIN's source and
-    `file` is not given.
+    Return None if the identity has no token. Also return None if `file` is not given and the
+    identity's settings say where to read the PIN, because the identity then reads it itself.
     """
     from ciphermq.client.identity.files import IdentitySettings
     from ciphermq.crypto.keystore.pkcs11.pin import PROMPT
@@ -123,7 +123,8 @@ def find_address(
 ) -> TokenAddress:
     """Return the address of the token whose label or serial number is `token`.
 
-    Without `token`, choose the token that can open `wrapped`, or else the only token there is.
+    Without `token`, choose the token that can decrypt the secret `wrapped`, or else the only token
+    there is.
     """
     from ciphermq.crypto.keystore.pkcs11 import lookup
 

@@ -1,1 +1,1 @@
-"""The command ``demo``: a broker is killed while messages pass."""
+"""The command ``demo``: shows that no message is lost when processes are killed."""

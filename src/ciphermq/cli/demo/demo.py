@@ -1,8 +1,9 @@
-"""``ciphermq demo``: send lines through a broker, or messages through a cluster, with kills.
+"""``ciphermq demo``: send messages through a broker or a cluster while killing its processes.
 
-There are four processes: a broker, a sender with an Outbox, a receiver with an Inbox, and this
-supervisor. The supervisor kills the broker and the receiver with SIGKILL, starts them again, and at
-the end compares the received lines with the sent ones. The other processes run as they would in
+The default demo has four processes: a broker, a sender with an Outbox, a receiver with an Inbox,
+and this supervisor. The supervisor kills the broker and the receiver with SIGKILL, starts them
+again, and at the end compares the received lines with the sent ones. The other processes run as
+they would in
 production: the supervisor only watches their files and their output.
 """
 
@@ -46,7 +47,7 @@ class ClusterDemo(Protocol):
     def __call__(
         self, directory: Path, *, seconds: int, keep: Path | None, console: Console
     ) -> DemoReport:
-        """Run in `directory`, with kills for `seconds`. `keep` is the value of ``--keep``."""
+        """Run in `directory`, killing processes for `seconds`. `keep` is ``--keep``'s value."""
 
 
 CLUSTER_DEMOS: Final = Seam[ClusterDemo]("demos")
@@ -109,13 +110,14 @@ def demo(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Send real lines through a broker that is killed on the way, and count what comes out.
+    """Send lines of text through a broker, kill it midway, and check that each line arrives once.
 
-    Makes a deployment of its own, runs broker, sender and receiver as processes over mutual TLS,
-    and leaves nothing running. The exit status is 0 only if no line was lost or delivered twice.
+    The demo makes its own deployment, runs a broker, a sender and a receiver as separate processes
+    over mutual TLS, and leaves nothing running. The exit status is 0 only if no line was lost or
+    delivered twice.
 
     `--cluster` needs RabbitMQ and PostgreSQL on this machine, and takes about a minute. It starts
-    both in temporary directories, on free ports of the loopback.
+    both in temporary directories, on free loopback ports.
     """
     from rich.console import Console
 

@@ -1,7 +1,8 @@
 """Runs ``ciphermq demo --lose-broker``: kills every process, and deletes the broker's data twice.
 
-At the end it compares the rows that the workers have written with the lines that the shop was
-given. It asks neither the Inbox nor the broker what was done.
+A shop sends one order for each line of a text, and three workers store a payment for each order. At
+the end, the demo compares the stored payments with the lines. It doesn't rely on what the Inbox or
+the broker reports.
 """
 
 from __future__ import annotations
@@ -42,11 +43,11 @@ MIN_MESSAGES: Final = 100
 _BROKER: Final = "broker"
 _WORKERS: Final = ("worker-1", "worker-2", "worker-3")
 _IN_FLIGHT: Final = 0.05
-"""At each step, the shop is this share of the orders ahead of the payments, so that a kill
-interrupts work in progress.
+"""The fraction of all orders that the shop may send ahead of the workers' payments. This ensures
+that messages are in flight whenever a process is killed.
 """
 _PILED_UP: Final = 0.1
-"""The share of the orders that only the broker and the Outbox have when the broker is deleted."""
+"""The fraction of all orders that waits in the broker's queue when its data is deleted."""
 _POLL_INTERVAL: Final = 0.02
 _STALL_TIMEOUT: Final = 180.0
 """Seconds without any progress after which the run fails, even on a slow machine."""
@@ -59,12 +60,12 @@ class PaymentCheck(msgspec.Struct, frozen=True):
     lost: int
     twice: int
     wrong: int
-    """Payments for no order, or with another line than the order's."""
+    """The number of payments that match no order, or whose text differs from their order's."""
     by_worker: dict[str, int]
 
 
 def check_payments(lines: Sequence[bytes], rows: Iterable[Sequence[Any]]) -> PaymentCheck:
-    """Compare rows of number, line and worker with the lines that were ordered."""
+    """Compare the payments, as rows of (order number, text, worker), with the orders' `lines`."""
     counts, by_worker, wrong = [0] * len(lines), Counter[str](), 0
     for number, line, worker in rows:
         by_worker[worker] += 1
@@ -133,7 +134,8 @@ def _where_next(keep: Path | None) -> str:
 def _without_warnings() -> Iterator[None]:
     """Suppress the warnings of the demo's own client during the block.
 
-    The client would warn of each new audit trail, and the services' logs already say that.
+    Each time the broker's data is deleted, the client would warn that the broker has a new audit
+    trail. The services' logs already have that warning.
     """
     logger = logging.getLogger("ciphermq")
     before = logger.level
@@ -166,7 +168,10 @@ def _databases(directory: Path, *, in_postgres: bool) -> Iterator[dict[str, str]
 
 
 class LostBrokerRun:
-    """One run: starts the processes, and takes each step when its share of the orders is paid."""
+    """One run of the demo, in which a shop sends orders and workers store payments for them.
+
+    At fixed points of the workers' progress, the run kills a process or deletes the broker's data.
+    """
 
     def __init__(
         self,
@@ -187,7 +192,7 @@ class LostBrokerRun:
         self.seconds = 0.0
 
     async def run(self) -> PaymentCheck:
-        """Take all steps, and compare the payments with the orders."""
+        """Start the processes, inject all faults, and then compare the payments with the orders."""
         async with (
             services.opened(self._databases[SHOP]) as shop,
             services.opened(self._databases[BILLING]) as billing,
@@ -232,7 +237,8 @@ class LostBrokerRun:
                 await self._until(paid, partial(int.__le__, round(share * total)), "payments")
                 await step()
             self._let_shop_take(total)
-            # The shop ends when every order has its receipt, whatever the payments are.
+            # Wait until the shop exits, which it does when every order has its receipt. Don't wait
+            # for a number of payments, because that number is what the demo checks.
             await self._until(paid, lambda _: not self._processes[SHOP].running, "payments")
             await paid()
 
@@ -246,7 +252,10 @@ class LostBrokerRun:
         await self._until_workers_consume()
 
     async def _lose_broker(self, also: Sequence[str]) -> None:
-        """Delete the broker's data, while it has confirmed messages that no worker has done."""
+        """Kill the broker and the processes in `also`, delete the broker's data, and restart them.
+
+        The workers are suspended first, so that confirmed messages pile up and are deleted too.
+        """
         self._signal_workers(signal.SIGSTOP)
         piled_up = round(_PILED_UP * len(self._lines))
         self._let_shop_take(self._demand + piled_up)

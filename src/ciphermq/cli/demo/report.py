@@ -25,7 +25,7 @@ class DemoReport(NamedTuple):
     """What ``--json`` prints."""
     rows: Sequence[ReportRow]
     footer: str
-    """Where to look next."""
+    """The text below the table, which suggests what to read or try next."""
 
 
 def print_report(report: DemoReport, *, as_json: bool) -> None:

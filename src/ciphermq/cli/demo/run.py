@@ -29,8 +29,9 @@ _SENDER: Final = "alice"
 _RECEIVER: Final = "bob"
 _KILL_RECEIVER_AT: Final = 0.3
 _KILL_BROKER_AT: Final = 0.6
-"""The shares of the data after which each process is killed. The broker is killed after the
-receiver, so that one receiver sees and counts all redeliveries."""
+"""The fractions of the data that must have arrived before each process is killed. The broker is
+killed after the receiver, so that one receiver sees and counts all redeliveries.
+"""
 _POLL_INTERVAL: Final = 0.005
 _STALL_TIMEOUT: Final = 120.0
 """Seconds without any progress after which the run fails, even on a slow machine."""
@@ -194,8 +195,7 @@ class DemoRun:
     # --- watching -------------------------------------------------------------------------------
 
     def _shares(self, sender: CommandProcess) -> Iterator[float]:
-        """Keep yielding the share received so far, until all has arrived and the sender has
-        ended."""
+        """Poll and yield the fraction received, until all has arrived and the sender has exited."""
         total = self._sent.stat().st_size
         size, changed = 0, time.monotonic()
         while size < total or sender.running or self._planned_kills:

@@ -1,8 +1,9 @@
 """The two services of ``ciphermq demo --lose-broker``, each with a database of its own.
 
 The shop commits orders together with their messages in an Outbox. Billing's workers commit a
-payment for each message together with its entry in their shared Inbox. Neither knows of the kills
-or of the broker's loss. The table of payments has no unique key, so a second effect would show.
+payment for each message together with its entry in their shared Inbox. Neither service has any code
+for the kills or for the loss of the broker's data. The table of payments has no unique key, so a
+message that was handled twice would leave two rows.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class SqliteService:
         return self._db.execute(query).fetchall()
 
     async def create_tables(self, name: str) -> None:
-        """Create the service's table. An Inbox and an Outbox create their own."""
+        """Create the service's own table. In SQLite, the Inbox and the Outbox create theirs."""
         self._db.execute("PRAGMA journal_mode = WAL")
         self._db.execute(_TABLES[name])
 
@@ -60,13 +61,13 @@ class SqliteService:
         return ciphermq.Inbox(self._db, timeout=_WAIT)
 
     async def order(self, outbox: Any, numbers: range, messages: list[bytes]) -> None:
-        """Commit orders with their messages."""
+        """Store orders and add their messages to the Outbox, in one transaction."""
         with outbox.transaction() as db:
             db.executemany("INSERT INTO orders VALUES (?)", zip(numbers))
             outbox.add_many(messages, to=BILLING, queue=QUEUE)
 
     async def pay(self, inbox: Any, batch: ciphermq.Batch, worker: str) -> None:
-        """Commit the payments for those messages that are not done."""
+        """Store a payment for each message of the batch that the Inbox has not seen before."""
         with inbox.transaction(batch) as db:
             db.executemany("INSERT INTO payments VALUES (?, ?, ?)", _payments(batch, worker))
 
@@ -126,7 +127,11 @@ def _payments(batch: ciphermq.Batch, worker: str) -> list[tuple[int, bytes, str]
 
 
 async def run_shop(database: ServiceDatabase, lines: Sequence[bytes], demand: Path) -> None:
-    """Take an order for each line, up to the number in `demand`, and await all receipts."""
+    """Store and send an order for each line, and then wait for all receipts.
+
+    The file `demand` says how many orders may be sent so far. The demo raises that number as it
+    goes.
+    """
     async with ciphermq.connect(wait=_WAIT) as client:
         with database.outbox(client.identity) as outbox:
             async with client.relay(outbox) as relay:

@@ -22,11 +22,11 @@ because a database in the directory may never stop changing.
 """
 
 _FILE_CLOCK_LAG: Final = 0.02
-"""The kernel stamps files with a coarse clock, which is up to this many seconds behind."""
+"""Seconds by which a file's timestamp can lag, because the kernel uses a coarse clock for it."""
 
 
 def watched_directories(targets: Iterable[str], others: Iterable[Path]) -> list[Path]:
-    """Return the directories to watch: the current one, `others`, and those of file targets."""
+    """Return the current directory, `others`, and the directories of `targets` that name files."""
     named = [Path(target.partition(":")[0]).parent for target in targets]
     found = {path.resolve() for path in (Path(), *named, *others) if path.is_dir()}
     return sorted(path for path in found if found.isdisjoint(path.parents))
@@ -41,7 +41,8 @@ async def changed_sources(directories: Sequence[Path]) -> AsyncIterator[set[str]
             found = await asyncio.to_thread(_sources_in, directories, checked - _FILE_CLOCK_LAG)
         else:
             found = {path for _, path in changes if _is_source(path)}
-            # A directory that is moved into place has no events for its files.
+            # When a directory is moved here, the watcher reports only the directory. So search it
+            # for source files.
             added = [Path(path) for change, path in changes if change is Change.added]
             found |= await asyncio.to_thread(_sources_in, added)
         checked = now
@@ -98,7 +99,8 @@ def _sources_in(directories: Iterable[Path], since: float = 0.0) -> set[str]:
 def delete_bytecode(sources: Iterable[str]) -> None:
     """Delete the cached bytecode of `sources`.
 
-    Python would miss a change that leaves a file's size the same and falls into the same second.
+    Python checks bytecode against its source's size and modification time in whole seconds. So it
+    would miss a second edit within one second that leaves the size unchanged.
     """
     for source in sources:
         with suppress(OSError):

@@ -1,7 +1,8 @@
 """The program of each process that ``ciphermq dev`` starts: the broker, or one service.
 
-Its arguments are the descriptor of a control socket, a marker for prompts and, for a service, the
-target. The socket carries one JSON value a line:
+The ``ciphermq dev`` process is the supervisor, and this program is its child. The arguments are the
+descriptor of a control socket, a random text that marks prompts in the output and, for a service,
+its ``MODULE:NAME``. The socket carries one JSON value a line:
 
 1. The child imports the service, and sends its `name` and `senders`.
 2. The supervisor adds their identities, and sends the service's `identity` and the broker's `url`.
@@ -44,11 +45,14 @@ developer is waiting, and an interrupted handler gets its message again.
 """
 
 _NEXT_STOP: Final = 2.0
-"""For this many seconds after a debugger has resumed, the developer may still be stepping."""
+"""Seconds for which a service still counts as being debugged after the debugger resumes it.
+
+The developer may be stepping through the code, and about to stop again.
+"""
 
 
 class SupervisorLink:
-    """The child's end of the control socket, which a thread reads."""
+    """A child process's connection to ``ciphermq dev``. A background thread reads from it."""
 
     def __init__(self, descriptor: int) -> None:
         os.set_inheritable(descriptor, False)
@@ -59,9 +63,9 @@ class SupervisorLink:
         debugger.UnstoppedThread(target=self._serve, name="ciphermq dev", daemon=True).start()
 
     def request_access(self, name: str, senders: list[str]) -> tuple[str, str]:
-        """Wait until the service and its senders have identities.
+        """Ask ``ciphermq dev`` to create identities for the service and its senders, and wait.
 
-        Return the service's identity and the broker's URL.
+        Return the directory of the service's identity, and the broker's URL.
         """
         self._send({"name": name, "senders": senders})
         answer = self._answers.get()
@@ -88,10 +92,10 @@ class SupervisorLink:
 
 
 class _TypedInput(io.RawIOBase):
-    """Standard input that asks the supervisor for each line, since all services share a terminal.
+    """A service's `sys.stdin`, which gets each typed line from the ``ciphermq dev`` process.
 
-    The real descriptor 0 has no input, so a program that a handler starts can't consume what was
-    typed for a debugger.
+    All services share one terminal, so none may read it directly. A service's real descriptor 0 has
+    no input. So a program that a handler starts can't consume what was typed for a debugger.
     """
 
     def __init__(self, link: SupervisorLink, marker: str) -> None:
@@ -119,7 +123,7 @@ class _TypedInput(io.RawIOBase):
 def _first_imported(paths: Iterable[str]) -> str:
     """Return one of `paths` that this process has imported, or "" if there is none."""
     modules = [each for each in sys.modules.copy().values() if issubclass(type(each), ModuleType)]
-    # `getattr` would make a lazy module load itself.
+    # Read each module's `__dict__` directly, because `getattr` would make a lazy module load.
     files = [object.__getattribute__(each, "__dict__").get("__file__") for each in modules]
     imported = {os.path.realpath(file) for file in files if isinstance(file, str)}
     return min(imported.intersection(map(os.path.realpath, paths)), default="")
@@ -165,7 +169,8 @@ def main(descriptor: str, marker: str, target: str | None = None) -> int:
         if target is None:
             from ciphermq.cli.broker.server import server
 
-            # The page's link stays in the log, where a developer may first click it hours later.
+            # The login link for the broker's web page is printed once, and a developer may first
+            # click it hours later. So keep it valid for longer.
             Logins.link_lifetime = HTTP_LOGIN_LIFETIME
             server(home=Path(os.environ[HOME_VARIABLE]), as_json=True)
         else:

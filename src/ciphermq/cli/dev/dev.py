@@ -1,4 +1,4 @@
-"""``ciphermq dev``: its arguments."""
+"""Defines the command ``ciphermq dev`` and its arguments."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def dev(
 ) -> None:
     """Run a broker and your services for development, and restart a service when its code changes.
 
-    The command creates the deployment ./ciphermq if it is missing, and adds identities for the
-    services and for the senders that their handlers name. Those identities' keys are not
+    The command creates the deployment ./ciphermq if it is missing, and adds an identity for each
+    service and for each sender that a handler accepts by name. Those identities' keys are not
     encrypted, so the command refuses a deployment whose CA has a passphrase or whose broker is not
     on loopback. In a directory with Django's manage.py, the services use that project's settings.
     Ctrl-C stops everything. Queued messages are kept for the next start.

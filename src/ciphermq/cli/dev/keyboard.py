@@ -1,4 +1,4 @@
-"""Passes what the developer types to the service that has asked for it, such as at a breakpoint."""
+"""Passes a typed line to the service that is waiting for input, for example at a breakpoint."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ class _Prompt(NamedTuple):
 class Keyboard:
     """Shares standard input among the services. A line goes to the last prompt on the screen.
 
-    Standard input is read only after a prompt, so that the command can run as a background job.
+    Standard input is read only after a prompt. A shell's background job is stopped when it reads
+    from the terminal, and the command should be able to run as one.
     """
 
     def __init__(self, log: MergedLog) -> None:
@@ -63,7 +64,8 @@ class Keyboard:
 
 
 def _read_line() -> str:
-    # `sys.stdin` has a lock, which a thread that is still reading would hold at the exit.
+    # Don't use `sys.stdin`. This thread may still be reading when the process exits, and would then
+    # hold the lock of that object's buffer.
     try:
         line = io.FileIO(0, closefd=False).readline()
     except OSError:  # the terminal is closed, or `nohup` has made it unreadable

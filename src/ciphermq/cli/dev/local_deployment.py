@@ -1,4 +1,8 @@
-"""Makes the deployment for development, refuses any other, and adds identities to it."""
+"""Creates or opens the deployment that ``ciphermq dev`` runs, and adds identities to it.
+
+A deployment that looks like a production one, for example because its CA has a passphrase, is
+refused.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +31,13 @@ from ciphermq.server.storage.presence import is_server_absent
 from ciphermq.transport.address import DEFAULT_PORT, parse_url
 
 _IGNORED_VARIABLES: Final = (URL_VARIABLE, IDENTITY_VARIABLE)
-"""Variables that are not passed on, because they may name a production broker and identity."""
+"""Variables that child processes don't inherit, because they may point to production."""
 
 _FILE_ONLY_SECTIONS: Final = ("DATABASE", "ENCRYPTION", "ENGINE", "STORAGE", "TLS", "TOKEN")
-"""Sections that only the file may set: a variable may name a production broker's data or keys."""
+"""Sections of the broker's configuration that environment variables must not override here.
+
+Such a variable could point the development broker at a production broker's data or keys.
+"""
 
 
 class LocalDeployment:
@@ -75,8 +82,8 @@ class LocalDeployment:
         """Move the deployment to the `wanted` port, or to a free one if its own port is taken."""
         address, data = self._settings.server.address, self._settings.storage.directory
         if data.is_dir() and not is_server_absent(data):
-            # `ciphermq server` is using this deployment. Our own broker reports that when it
-            # starts.
+            # A `ciphermq server` is already using this deployment, so leave the port alone. The
+            # broker that we start will fail and report the conflict.
             return
         port = wanted or ports.reserve(address, self._held).port
         if port == address.port:
@@ -127,8 +134,10 @@ class LocalDeployment:
         return environment
 
     async def logged_in(self, page: str) -> str:
-        """Return a link that logs the administrator in to `page`, or `page` itself if that
-        fails."""
+        """Return a link that logs the administrator in to the broker's web page at the URL `page`.
+
+        If the broker gives no login token, return `page` itself.
+        """
         try:
             async with connect(self.url, identity=self._paths.admin, passphrase="") as client:
                 login = await client.ask(frames.Page)

@@ -38,7 +38,7 @@ class MergedLog:
         self._show(source, text, end="")
 
     def end_prompt(self, *, has_echoed: bool) -> None:
-        """End an answered prompt's line, unless the terminal has echoed the answer's line feed."""
+        """Start a new line after a prompt, unless the terminal did so when the user hit Enter."""
         if self._ends_with_prompt and not has_echoed:
             _print("\n")
         self._ends_with_prompt = False
@@ -48,13 +48,14 @@ class MergedLog:
         prefix = f"{printable(source):<{self._width}} |"
         if not os.environ.get("NO_COLOR"):
             prefix = typer.style(prefix, fg=self._colours[source])
-        # A handler may print a peer's text, which must not overwrite the prefix.
+        # A handler may print text from another client. Escape its control characters, so that it
+        # can't overwrite the prefix.
         text = printable(_COLOUR_CODE.sub("", line).expandtabs())
         _print(f"{prefix} {text}{end}")
         self._ends_with_prompt = not end
 
     def note(self, line: str) -> None:
-        """Write a line of the command itself."""
+        """Write a line that comes from ``ciphermq dev`` itself."""
         self.write(_OWN, line)
 
 

@@ -18,10 +18,11 @@ from ciphermq.transport.address import SCHEME, parse_address
 
 
 def reserve(wanted: Address, reservations: ExitStack) -> Address:
-    """Return `wanted`, with another port if its own is in use or reserved.
+    """Return the address `wanted` if its port is free, or else the same host with a free port.
 
-    A broker binds its port a second or two after the choice, and another project's ``ciphermq dev``
-    may choose in the meantime. So the UDP port with the same number is bound as a reservation,
+    The broker binds the port only a second or two later, and another project's ``ciphermq dev``
+    could choose the same port in between. So the wanted port is reserved by binding the UDP port
+    with the same number,
     until `reservations` is closed. The broker itself uses only TCP.
     """
     family = socket.AF_INET6 if ":" in wanted.host else socket.AF_INET

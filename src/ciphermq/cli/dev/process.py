@@ -18,8 +18,10 @@ from ciphermq.cli.dev import child
 from ciphermq.cli.dev.log import lines_of
 
 _PROGRAM: Final = f"import sys, {child.__name__} as child; sys.exit(child.main(*sys.argv[1:]))"
-"""The child's program, for ``python -c``. With ``-m``, tracebacks would count the frames of `child`
-as the application's.
+"""The code that a child process runs with ``python -c``.
+
+With ``python -m``, the module `child` would be named ``__main__``. Tracebacks would then show its
+frames as if they were the application's.
 """
 
 _LAST_OUTPUT: Final = 2.0
@@ -41,7 +43,7 @@ class DevProcess:
         self._reader = reader
         self._writer = writer
         self.ended = asyncio.create_task(process.wait())
-        """A task that ends with the process. Its result is the exit status."""
+        """A task that finishes when the process exits. Its result is the exit status."""
         self._prompts: set[asyncio.Task[None]] = set()
 
     @property
@@ -76,7 +78,7 @@ class DevProcess:
         """
         try:
             if self.is_at_prompt:
-                return  # it can't finish, so it is killed at once
+                return  # it is waiting for input and can't shut down, so `finally` kills it at once
             if self._process.returncode is None:
                 with suppress(ProcessLookupError):
                     # Don't use `terminate`: it may reap the process, and asyncio would then log a
@@ -113,8 +115,8 @@ async def started(
 
     async with AsyncExitStack() as stack:
         ours, theirs = socket.socketpair()
-        # With asyncio's own pipe, `wait` would also wait for the process's children. So make the
-        # pipe here.
+        # If asyncio made the output pipe, `wait` would not return until the pipe closed, and the
+        # process's own children can keep it open. So make the pipe here.
         source, sink = os.pipe()
         pipe = stack.enter_context(os.fdopen(source, "rb"))
         with theirs, os.fdopen(sink, "wb"):
@@ -129,7 +131,9 @@ async def started(
                 # Keep output buffered, or a log line could land in the middle of a `print`.
                 env={**environment, "PYTHONIOENCODING": "utf-8", "PYTHONUNBUFFERED": ""},
                 pass_fds=[theirs.fileno()],
-                start_new_session=True,  # Ctrl-C must not stop the broker before the services
+                # Keep Ctrl-C from reaching the children directly, because the services must stop
+                # before the broker.
+                start_new_session=True,
             )
         process = DevProcess(spawned, reader, writer)
         copying = asyncio.create_task(_copy_lines(pipe, dispatch))

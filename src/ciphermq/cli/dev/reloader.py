@@ -17,7 +17,10 @@ from ciphermq.errors import CipherMQError
 from ciphermq.protocol import ids
 
 _ANSWER_TIMEOUT: Final = 10.0
-"""A process that doesn't say within this time whether it uses a changed file is restarted."""
+"""Seconds to wait for a service's answer to a question from ``ciphermq dev``.
+
+If a service doesn't say in time whether it has imported a changed file, it is restarted.
+"""
 
 _DEBUGGER_POLL: Final = 0.25
 
@@ -25,8 +28,8 @@ _DEBUGGER_POLL: Final = 0.25
 class ServiceReloader:
     """Restarts a running service if a file that it has imported changes.
 
-    Any change restarts a service that has failed or is still being imported, because its files
-    are not known.
+    If the service has failed or is still being imported, we don't know which files it uses. A
+    change to any source file then restarts it.
     """
 
     def __init__(
@@ -86,7 +89,11 @@ class ServiceReloader:
         return paths
 
     async def _supervise(self, process: DevProcess) -> str | None:
-        """Return the file for which the service must restart, or None if the service has failed."""
+        """Give the service its identity, and wait until it must restart or has ended.
+
+        Return the changed file that requires the restart, or None if the service has ended or can't
+        get an identity.
+        """
         loading = asyncio.create_task(process.receive())
         try:
             await self._wait_for_change(process.ended, loading)

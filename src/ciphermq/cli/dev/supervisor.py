@@ -35,7 +35,7 @@ class DevSupervisor:
         self._first_signal = 0.0
 
     async def run(self, directories: Sequence[Path]) -> int:
-        """Run with the code in `directories`, and return the exit status."""
+        """Run all processes, watch `directories` for changed code, and return the exit status."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # nohup
                 asyncio.get_running_loop().add_signal_handler(number, self._on_signal)
@@ -73,7 +73,7 @@ class DevSupervisor:
         if self._page is not None:
             self._log.write(BROKER, f"web page: {await self._deployment.logged_in(self._page)}")
         self._page_shown.set()
-        await self._stopping.wait()  # the end of any task ends the command
+        await self._stopping.wait()  # don't return yet: `run` stops when any of its tasks ends
 
     async def _run_service(self, service: ServiceReloader) -> None:
         await self._page_shown.wait()

@@ -70,10 +70,10 @@ def sign(
     passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Certify an identity that was made on its own machine, or with --host a server.
+    """Sign a certificate request that was made on another machine, for a client or a server.
 
-    Only the name and the key are taken from the request. Make sure that it comes from the
-    client that it names.
+    Only the name and the key are taken from the request. Make sure that the request really comes
+    from the client that it names. For a server's certificate, give --host.
     """
     from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -116,7 +116,8 @@ def sign(
     if companion is not None:
         check_companion(asked, companion)
     second = None
-    # A program that uses PEM files can't renew them, so don't prepare it for renewal.
+    # Plain PEM files are for other programs, which can't renew their certificates through CipherMQ.
+    # So don't set up automatic renewal for them.
     rotation = None if plain else prepare_identity(authority, found)
     with distributing_crl(deployment, authority):
         if host:
@@ -169,7 +170,7 @@ def server(
     passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Give the broker a new certificate. Its key stays, unless that is revoked or missing."""
+    """Give the broker a new certificate. It keeps its key, unless the key is revoked or missing."""
     from ciphermq import deployment as layout
     from ciphermq.client.identity import view
 
@@ -212,11 +213,11 @@ def usage(
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Choose the extended key usage of certificates that may sign: new, which programs in Go
-    can read, or old.
+    """Choose which extended key usage marks new certificates as allowed to sign messages.
 
-    Older releases of CipherMQ know only the old one, and a CA that they made keeps it,
-    so that they accept what others sign. After all are upgraded, choose new.
+    Programs in Go can read certificates with the `new` usage. Older releases of CipherMQ accept
+    only the `old` one, so a CA that such a release made keeps issuing it. Choose `new` once all
+    clients are upgraded.
     """
     from msgspec import structs
 
@@ -290,9 +291,9 @@ def adopt(
 ) -> None:
     """Use the CA of a CipherMQ 1.x deployment to make identities for its server.
 
-    Makes ca/ in the deployment directory, with a first CRL. The two files stay as
-    they are. The certificates that it has issued are not known here, so don't give a client's
-    name again.
+    The command makes ca/ in the deployment directory, with a first CRL, and doesn't change the two
+    given files. CipherMQ doesn't know which certificates this CA has already issued, so take care
+    not to give an existing client's name to a new identity.
     """
     from cryptography import x509
 
@@ -341,7 +342,8 @@ def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
     server_path = deployment.server / SERVER_CERTIFICATE
     if server_path.is_file():
         certificate = x509.load_pem_x509_certificate(server_path.read_bytes())
-        # An enrolled broker renews its certificate itself, so the file here may be outdated.
+        # If the broker's certificate renews automatically, the copy here may be outdated. So use
+        # the newest one that the CA has issued.
         if authority.is_enrolled(certificate):
             certificate = [certificate, *renewing.history_of(authority, certificate)][-1]
         said = dates.certificate_warning(certificate, "the broker's certificate", now)

@@ -27,11 +27,12 @@ def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list
     places, missed = [], []
     try:
         identities = deployment.identity_directories()
-    # Carry on, because the broker needs the CRL most of all.
+    # Carry on if the identities can't be listed, because the broker must still get the CRL.
     except OSError as error:
         identities = [deployment.admin]
         missed.append(f"{deployment.identities} ({error.strerror})")
-    # The lock keeps two simultaneous commands from leaving the older CRL with the broker.
+    # `newest_crl` holds a lock. Without it, two simultaneous commands could write their CRLs in the
+    # wrong order, and leave the broker with the older one.
     with authority.newest_crl() as crl:
         broker = [deployment.server] if deployment.server.is_dir() else []
         for path in [*broker, *identities]:
@@ -48,7 +49,7 @@ def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list
 
 
 def _give_to_broker(directory: Path, crl: RevocationList) -> None:
-    """Write the broker's CRL file, and keep in it the CRLs of the other CAs that it trusts."""
+    """Replace this CA's CRL in the broker's file, and keep the CRLs of other trusted CAs."""
     from ciphermq.client.identity import files
     from ciphermq.crypto.pki import crl_file, names
 
@@ -61,7 +62,10 @@ def _give_to_broker(directory: Path, crl: RevocationList) -> None:
 
 
 def check_distributed(missed: list[str], then: str = "repeat the command") -> None:
-    """Raise `IdentityError` if the new CRL missed any place. `then` is the error's advice."""
+    """Raise `IdentityError` if the new CRL could not be copied to the places in `missed`.
+
+    `then` tells the user what to do after fixing the cause.
+    """
     if missed:
         raise IdentityError(
             "the CRL is issued and valid, but could not be copied to "
@@ -73,8 +77,8 @@ def check_distributed(missed: list[str], then: str = "repeat the command") -> No
 def distributing_crl(deployment: Deployment, authority: CaDirectory) -> Iterator[None]:
     """Wrap a block that issues certificates, and distribute the CRL if the block has renewed it.
 
-    Issuing renews the CRL if the CRL would expire before the new certificates. The renewal is
-    reported on standard error.
+    When the CA issues a certificate that would outlive the current CRL, it may sign a new CRL too.
+    The renewal is reported on standard error.
     """
     from ciphermq.crypto.pki import dates
 

@@ -1,4 +1,4 @@
-"""``ciphermq groups``: names that messages are sealed for, and whose members share a queue."""
+"""``ciphermq groups``: manage groups, whose members share one key and one queue."""
 
 from __future__ import annotations
 
@@ -154,9 +154,10 @@ def renew(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Sign new records for your groups.
+    """Extend the validity of your groups, by signing their keys and member lists again.
 
-    A connected client does so every day. If yours is rarely connected, run this from cron.
+    Your client does this every day while it is connected. If it is rarely connected, run this
+    command from cron.
     """
 
     async def all_of_them(groups: Groups) -> list[GroupRecord]:

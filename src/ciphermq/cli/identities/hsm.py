@@ -62,8 +62,10 @@ def list_(
     pin_file: PinFileOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """List modules, slots and tokens. With --token, which needs the PIN, also list its keys and
-    what each may be used for."""
+    """List the PKCS#11 modules, slots and tokens.
+
+    With --token, also list that token's keys and what each may be used for. This needs the PIN.
+    """
     import msgspec
 
     from ciphermq.crypto.keystore.pkcs11 import discovery, library
@@ -125,7 +127,7 @@ def roundtrip(
     pkcs1: Pkcs1Option = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Encrypt on this machine, decrypt on the token, compare; each step is shown."""
+    """Test a token's key: encrypt on this machine, decrypt on the token, and compare."""
     from ciphermq.crypto.keystore.pkcs11 import discovery
 
     address = tokens.find_address(module, token)
@@ -189,10 +191,10 @@ def wrap(
     passphrase_file: PassphraseFileOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Encrypt a private file, or those of an identity, with a key of the token.
+    """Encrypt a secret file, or an identity's private keys, with a key on the token.
 
-    Each start then needs the token and its PIN once. The old file's bytes may stay in the
-    disk's free space, so encrypt a file before it is used.
+    A program that uses the file then needs the token and its PIN once at each start. The
+    unencrypted bytes may remain in the disk's free space, so encrypt a key before you first use it.
     """
     from ciphermq.client.identity import files, lookup
     from ciphermq.client.identity.tokens import wrap_file, wrap_identity
@@ -234,8 +236,7 @@ def unwrap(
     no_passphrase: NoPassphraseOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Undo `wrap`: decrypt a file, or protect an identity with a passphrase again (or with
-    none)."""
+    """Undo `wrap`: decrypt a file, or give an identity's keys a passphrase (or none) again."""
     from ciphermq.client.identity import lookup
     from ciphermq.client.identity.tokens import unwrap_file, unwrap_identity
     from ciphermq.crypto.keystore.pkcs11.wrapping import read

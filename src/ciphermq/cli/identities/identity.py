@@ -49,8 +49,7 @@ def add(
     pin_source: tokens.PinSourceOption = "prompt",
     as_json: JsonOption = False,
 ) -> None:
-    """Make an identity on the CA's machine: a certificate, keys, and all else that a client
-    needs."""
+    """Make an identity on the CA's machine, with the certificate and keys that a client needs."""
     from ciphermq.client.identity import enrol
     from ciphermq.crypto.pki import production
     from ciphermq.deployment import Deployment, prepare_identity
@@ -107,23 +106,24 @@ def add(
     tokens.print_kept_keys(plan)
     name = shlex.quote(names[-1])
     at = home_option(home)
-    # A name that was mistyped in `ca enrol` would otherwise show only when the certificate expires.
+    # Say which new identities won't be renewed automatically. If a name was mistyped in `ca enrol`,
+    # the user would otherwise find out only when the certificate expires.
     enrolled = authority.enrolment.clients
     if enrolled and (others := [each for each in paths if each not in enrolled]):
         print(f"\nNot enrolled, so the timer won't renew: {', '.join(others)}. To change that:")
         print(f"  ciphermq ca enrol {shlex.join(others)}{at}")
     print(f"\nNext:\n  ciphermq receive --identity {name}{at}")
     move = f"export {name}"
-    # An exported copy that stays behind would never delete its rotating keys, so suggest moving
-    # them.
+    # In production, decryption keys rotate, and the running client deletes the old ones. `export`
+    # would leave a copy here that never runs and so keeps them. So suggest `mount --state`, which
+    # moves the keys.
     if production.is_on(authority):
         move = f"mount {name} {name}/identity --state {name}/state"
     print(f"  ciphermq identity {move}{at}       to take it to another machine")
 
 
 def list_(home: HomeOption = None, as_json: JsonOption = False) -> None:
-    """List all identities on this machine and, if the CA is here, those that it knows
-    elsewhere."""
+    """List the identities on this machine. If the CA is here, also list its other clients."""
     from ciphermq.client.identity import lookup
     from ciphermq.deployment import Deployment
 
@@ -182,8 +182,7 @@ def show(
 
 
 def _described(path: Path) -> dict[str, Any]:
-    """Like `describe`, but a damaged identity is listed as unusable, so that the others are
-    shown."""
+    """Describe an identity for a listing. A damaged one is marked "unusable" instead of raising."""
     try:
         return describe(path)
     except CipherMQError as error:

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 
 class RecordExport(Protocol):
-    """Publishes an identity's records for programs that don't get them from a broker."""
+    """Exports an identity's signed public keys, for programs that don't get them from a broker."""
 
     def __call__(self, identity: Identity, folder: Path) -> list[Path]:
         """Write the records into `folder`, and return the written files."""
@@ -93,7 +93,7 @@ def show(
     offline: _OfflineOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show a client's key: what this identity remembers, and what the broker has."""
+    """Show a client's public key, as this identity remembers it and as the broker has it."""
     from ciphermq.client.identity import view
     from ciphermq.crypto import key_records
 
@@ -134,7 +134,7 @@ def show(
     if pin is not None:
         about["one_x_key"] = pin
         if isinstance(problem, UnknownReceiver):
-            problem = None  # a 1.x client needs no cmq/2 key
+            problem = None  # a CipherMQ 1.x client has no key record, so that is no error
     elif problem is None and len(about) == 1:
         problem = UnknownReceiver(
             f"this identity knows no key of {name!r}, since it never sent to it"
@@ -198,7 +198,7 @@ def trust(
 ) -> None:
     """Trust the certificate key that NAME has at the moment, after comparing fingerprints.
 
-    With --fingerprint that key is trusted, and no other; the broker is not asked.
+    With --fingerprint, only the key with that fingerprint is trusted, and the broker is not asked.
     """
     from ciphermq.crypto import key_records
 
@@ -218,7 +218,7 @@ def trust(
         digest = key_records.parse_fingerprint(fingerprint)
         trust_file = _trust_file(access)
     else:
-        # Checked first, so that the command doesn't connect only to ask for --fingerprint.
+        # Without a terminal, the command needs --fingerprint. Check that before connecting.
         _check_terminal()
         identity = load_identity(access)
         trust_file = identity.trust
@@ -243,8 +243,8 @@ def forget(
 ) -> None:
     """Remove the trusted CipherMQ 1.x key of NAME. Nothing is sealed to it any more.
 
-    Certificate keys can't be removed, since a malicious broker could then offer another one:
-    `keys trust` replaces them.
+    The trusted key of a client's certificate can't be removed, because a malicious broker could
+    then offer a different key. Replace such a key with `keys trust`.
     """
     if not _trust_file(access).forget_v1(name):
         raise UnknownReceiver(f"no 1.x key of {name!r} is trusted")
@@ -265,8 +265,8 @@ def renew(
 ) -> None:
     """Sign a new record of your own key, and register it with the broker.
 
-    If the broker can't be reached, the record is kept and the command fails: run it again, or
-    receive.
+    If the broker can't be reached, the command fails but keeps the new record. The record is
+    registered when this identity next receives messages, or you can run the command again.
     """
     from ciphermq.crypto.pki import dates
     from ciphermq.protocol import keyrecord
@@ -329,15 +329,14 @@ def prune(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Delete your own former sealing keys. Messages that were sealed to them can't be opened
-    any more.
+    """Delete your former decryption keys, to limit what a thief of this identity could read.
 
-    This limits what a thief of this identity could read. Messages from that time that still
-    wait in a queue, as dead letters or at a sender are lost. The current key stays, and so do
-    those of a schedule, which deletes them by itself.
+    Messages that were encrypted for those keys can't be opened any more. So any such message that
+    still waits in a queue, as a dead letter or at a sender is lost. The current key is kept. So are
+    the keys that `keys schedule` manages, which are deleted automatically.
     """
     identity = load_identity(access)
-    # Without these keys, this identity could no longer change its groups.
+    # Keep the keys that this identity needs in order to change its own groups.
     keep = identity.groups.own_keys()
     gone = identity.keys.prune(now_ms() - round(older_than * DAY * 1000), keep)
     said = f"Deleted {counted(len(gone), 'former sealing key')}."
@@ -348,8 +347,8 @@ def prune(
 
 
 def _check_terminal() -> None:
-    # With neither a user to compare nor a fingerprint, any key that a broker offers would be
-    # trusted.
+    # Without a terminal, nobody can compare the fingerprint. The command would then trust any key
+    # that the broker offers.
     if not sys.stdin.isatty():
         raise UsageError("there is no terminal to compare fingerprints at: use --fingerprint")
 

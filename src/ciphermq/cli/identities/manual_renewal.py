@@ -1,4 +1,4 @@
-"""``ciphermq identity renew``: renews certificates by hand, where the CA is."""
+"""``ciphermq identity renew``: renews certificates manually, on the CA's machine."""
 
 from __future__ import annotations
 
@@ -65,9 +65,10 @@ def renew(
     identity_passphrase_file: passphrases.IdentityPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Give identities a new certificate; their keys stay.
+    """Give identities new certificates for their existing keys.
 
-    With several names or --expiring, one that fails doesn't stop the others, and JSON is a list.
+    With several names or --expiring, a failure for one identity doesn't stop the others, and --json
+    prints a list.
     """
     from ciphermq.client.identity import enrol, files
     from ciphermq.deployment import Deployment
@@ -139,7 +140,8 @@ def _is_here(deployment: Deployment, name: str) -> bool:
 def _expiring(authority: CaDirectory, among: list[str]) -> list[str]:
     """Return the clients whose certificates are due for renewal.
 
-    A client whose certificate expired before the grace period counts as retired.
+    A client is left out if its certificate has been expired for longer than the CA's grace period,
+    because it is probably no longer in use.
     """
     from ciphermq.crypto.pki import dates
     from ciphermq.crypto.pki.renewal_request import due_ms

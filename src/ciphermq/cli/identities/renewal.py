@@ -80,8 +80,8 @@ def enrol(
 ) -> None:
     """Choose whose certificates renew themselves. Without arguments, show who is enrolled.
 
-    An enrolled client or server asks well before its certificate expires, and `ca
-    renew` answers. Whoever steals its key can do the same, until you revoke it.
+    An enrolled client or server requests a new certificate well before its old one expires, and `ca
+    renew` issues it. A thief of its key can request renewals too, until you revoke the certificate.
     """
     from msgspec import structs
 
@@ -202,11 +202,15 @@ def renew(
     passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Collect the requests at the broker, renew the certificates of enrolled clients and servers,
-    and publish them with a fresh CRL.
+    """Renew the certificates that enrolled clients and servers have asked for.
 
-    `ciphermq service install renewal` runs this every hour. It writes what it did to
-    ca/renewal.log. The exit status is 1 if a server failed, or an enrolled holder was refused.
+    The command fetches their requests from the broker, and publishes the new certificates there
+    with a fresh CRL.
+
+    `ciphermq service install renewal` sets up a timer that runs this command every hour. The
+    results are logged to ca/renewal.log. The exit status is 1 if a broker or a --mounts directory
+    could not be updated, or
+    if the request of an enrolled client or server was refused.
     """
     from ciphermq.cli.common.loop import run
     from ciphermq.client import renewal_agent
@@ -258,9 +262,9 @@ def broker_of(deployment: Deployment, url: str | None) -> tuple[str, str]:
 
 
 def warn_of_lapsed(authority: CaDirectory, names: Iterable[str]) -> None:
-    """Warn of the clients whose grace period is over.
+    """Warn of clients whose certificates have been expired for longer than the grace period.
 
-    Those clients can't ask for a renewal any more, so they appear in no other output.
+    Those clients can't ask for a renewal any more, so they would appear in no other output.
     """
     before_ms = now_ms() - authority.enrolment.grace_days * DAY * 1000
     newest = (authority.newest(name) for name in names)

@@ -1,5 +1,4 @@
-"""``ciphermq ca list``, ``revoke`` and ``crl``: issued certificates, their revocation, and the
-CRL."""
+"""``ciphermq ca list``, ``revoke`` and ``crl``: list and revoke certificates, and sign CRLs."""
 
 from __future__ import annotations
 
@@ -38,11 +37,10 @@ def list_(
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """List every certificate that the CA issued: for whom, until when, and whether it is
-    revoked.
+    """List the certificates that the CA has issued, with owner, expiry and status.
 
-    Revoked certificates that the CA doesn't know, as after `ca adopt`, are at the end,
-    without a name.
+    A CA that was taken over with `ca adopt` has no record of its earlier certificates. If you have
+    revoked any of those, they are listed at the end, without a name.
     """
     from ciphermq.crypto.pki import revoke as revoking
     from ciphermq.deployment import Deployment
@@ -95,8 +93,7 @@ def revoke(
     passphrase_file: passphrases.CaPassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Revoke certificates, for good: write the next CRL and copy it where it is
-    needed here.
+    """Revoke certificates for good, and install the new revocation list (CRL) on this machine.
 
     A running broker with the new CRL closes their connections within seconds, and clients refuse
     what they signed. If one of the arguments matches no certificate, nothing is done. The command
@@ -156,12 +153,11 @@ def crl(
         ),
     ] = None,
 ) -> None:
-    """Issue the next certificate revocation list (CRL), and install it for the broker and the
-    identities on this machine.
+    """Issue a new revocation list (CRL), and install it for the broker and identities here.
 
-    The CRL is valid for as long as the issued certificates. With fewer --days a malicious
-    broker can hide a revocation for that long at most, and a timer must run this command more
-    often.
+    By default, the CRL is valid for as long as the issued certificates. A malicious broker can hide
+    a revocation by serving an older CRL until that one expires. A smaller --days shortens this
+    time, but a timer must then run this command more often.
     """
     from msgspec import structs
 
@@ -247,7 +243,7 @@ def _warn_of_renewals(authority: CaDirectory, targets: list[RevocationTarget], a
 
 
 def _warn(deployment: Deployment, targets: list[RevocationTarget], at: str) -> None:
-    """Warn of effects that the user may not have intended."""
+    """Warn of results that the user may not expect, such as a revoked broker certificate."""
     from cryptography import x509
 
     from ciphermq.crypto.pki import names

@@ -1,4 +1,4 @@
-"""``ciphermq keys schedule``: sealing keys that rotate and are deleted by themselves."""
+"""``ciphermq keys schedule``: replace decryption keys regularly, and delete the old ones."""
 
 from __future__ import annotations
 
@@ -101,7 +101,10 @@ def schedule(
 
 
 def describe(path: Path, now_ms: int) -> tuple[dict[str, Any], list[str]]:
-    """Return the rotation schedule of the identity in `path`, if it has one, and warnings."""
+    """Return the key rotation settings of the identity in `path`, and warnings about them.
+
+    Both are empty if the identity's keys don't rotate.
+    """
     from ciphermq.client.identity import files, sealing_keys
     from ciphermq.client.identity.directory import IdentityDirectory
 

@@ -113,7 +113,8 @@ def mount(
     from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory, state_name
 
     path = lookup.find_for_client(name, home)
-    # Rotating keys stay out of the mount, because a read-only mount could never delete them.
+    # Keys that rotate must be deleted when they are old, which is impossible in a read-only mount.
+    # So they are left out of the mount.
     rotates = files.IdentitySettings.read(path).rotation is not None
     source = IdentityDirectory(path)
     keys, place = (
@@ -157,9 +158,11 @@ def mount(
 
 @contextmanager
 def _uninterrupted() -> Iterator[None]:
-    """Defer SIGTERM and SIGHUP, which would leave private keys behind in a hidden directory.
+    """Defer SIGTERM and SIGHUP while the block writes an identity's directory.
 
-    After a SIGKILL, the next command that makes a directory in that place deletes the hidden one.
+    The directory is first written under a hidden name, so an interruption would leave private keys
+    behind in it. After a SIGKILL, the next command that makes a directory in the same place deletes
+    the hidden one.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP})
     try:
@@ -309,8 +312,9 @@ def request(
     pin_source: tokens.PinSourceOption = "prompt",
     as_json: JsonOption = False,
 ) -> None:
-    """Make an identity on the machine that uses it. Only the request for its certificate leaves
-    this machine.
+    """Make an identity's keys on the machine that will use them, and a certificate request.
+
+    Only the request has to leave this machine, for `ciphermq ca sign`.
 
     If the identity exists, this writes a request to renew its certificate.
     """
@@ -359,7 +363,11 @@ def request(
 
 
 def _own_place(name: str, home: Path | None, *, required: bool) -> Path:
-    """Return the identity's directory. If it has none and none is `required`, return a new one."""
+    """Return the directory of the identity `name`.
+
+    If the identity doesn't exist, return the path where it should be created, or raise
+    `IdentityNotFound` if it is `required`.
+    """
     from ciphermq.client.identity import lookup
     from ciphermq.crypto.pki.names import check_issuable
 

@@ -30,7 +30,11 @@ _NOT_IN_NAMES: Final = re.compile(r"[^A-Z0-9]")
 _WITHHELD: Final = re.compile(
     r"CIPHERMQ_(HEADER_.*|.*(PASSPHRASE|PASSWORD|PIN|_COMMAND))", re.IGNORECASE
 )
-"""Variables that the command doesn't inherit: secrets, and the headers of another message."""
+"""The environment variables that the command doesn't inherit.
+
+They hold secrets or, if this process was itself started by ``--exec``, the headers of another
+message.
+"""
 
 
 class Command:
@@ -53,13 +57,14 @@ class Command:
             capture: Whether to return the command's output instead of showing it.
 
         Returns:
-            The exit status, negative for a signal, and the output, cut one byte after
-            `limits.PAYLOAD_IN_MEMORY`.
+            The exit status (negative for a signal) and the output. Output over
+            `limits.PAYLOAD_IN_MEMORY` is truncated to one byte more, so that the caller can detect
+            it.
         """
         with ExitStack() as stack:
-            # Unlike a pipe, an in-memory file needs no process at the other end. So the command
-            # need not read its input, and processes that it leaves running in the background block
-            # nothing.
+            # Use in-memory files for the command's input and output. With pipes, we could block on
+            # a command that doesn't read its input, or on a background process that the command
+            # leaves running with the pipe open.
             stdin = (
                 _memory_file(stack)
                 if message.file is None

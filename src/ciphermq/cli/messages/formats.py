@@ -43,7 +43,8 @@ def renderer(
     """Return the function that formats a batch. For a `terminal`, it escapes control characters.
 
     A payload that arrived as a file is moved to the directory `files`, and its path is written
-    instead. If `stored` is given, it holds the paths to write for all other payloads.
+    instead. If `stored` is given, the smaller payloads have been saved to files too, and their
+    paths in `stored` are written instead.
     """
     write = _renderer(form, terminal=terminal)
 
@@ -96,7 +97,8 @@ def render_message(message: Message, form: Form, *, terminal: bool = False) -> b
 
 
 def _json_line(described: dict[str, Any], *, terminal: bool) -> bytes:
-    # JSON leaves control characters beyond ASCII as they are, and a terminal obeys them.
+    # msgspec doesn't escape control characters beyond ASCII, and a terminal would obey them. So use
+    # `json_text` for a terminal.
     return (json_text(described).encode() if terminal else msgspec.json.encode(described)) + b"\n"
 
 

@@ -1,4 +1,8 @@
-"""Receives until the queue is idle, either with a handler or in groups that share one disk sync."""
+"""The loops of ``ciphermq receive``, which run until no more messages arrive.
+
+One loop calls a handler for each message. The other yields several batches at a time, so that the
+caller can write them with one disk sync.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +28,15 @@ async def _wait_unless_idle(
 ) -> None:
     """Wait until one of `tasks` is done, or the receiver has been idle for `idle` seconds.
 
-    The time to subscribe, to open a batch or to fetch a large payload is not idle time: over a
-    slow link, or with a slow token, the run would end although messages are waiting.
+    The time to subscribe, to decrypt a batch or to fetch a large payload doesn't count as idle.
+    Otherwise a slow link or a slow hardware token would end the run although messages are waiting.
 
     Raises `Unfinished` if the receiver was not consuming at any point of that time, so that a
     script can tell an outage from an empty queue.
     """
-    if not idle:  # 0 is for runs that only subscribe or unsubscribe, and must take nothing
+    # None means no timeout. 0 is for runs that only subscribe or unsubscribe, and must not receive
+    # anything.
+    if not idle:
         await asyncio.wait(tasks, timeout=idle, return_when=asyncio.FIRST_COMPLETED)
         return
     step = idle / _IDLE_STEPS
@@ -57,8 +63,8 @@ async def run_until_idle(
 ) -> None:
     """Call `handler` for each message, until `stop` is set or none arrives for `idle` seconds.
 
-    A call may take any time. If the handler raises an error, its message is released, and the error
-    is raised here.
+    A call has no timeout. If the handler raises an error, the message goes back to its queue, and
+    the error is raised here.
     """
     active = asyncio.Event()
     errors: list[Exception] = []
@@ -101,7 +107,7 @@ _MAX_GROUP_SIZE: Final = 64
 async def batch_groups(
     receiver: Receiver, stop: asyncio.Event, *, idle: float | None, linger: float
 ) -> AsyncIterator[list[Batch]]:
-    """Yield groups of batches, which the caller must settle.
+    """Yield lists of batches that arrived close together. The caller must ack or nack them.
 
     The iteration ends when `stop` is set, the receiver reaches its limit, or no batch arrives for
     `idle` seconds.
@@ -117,15 +123,16 @@ async def batch_groups(
             try:
                 await _wait_unless_idle(receiver, (asking, stopped), idle)
             finally:
-                asking.cancel()  # harmless when it is done; otherwise nothing has come
+                asking.cancel()  # this has no effect if a batch has arrived
             if not asking.done() or stopped.done():
                 return
             first = asking.result()
             if first is None:
                 return
             group = [first]
-            # A pending `next_batch` would delay acknowledgements, so none may be left while the
-            # group is written. An error can be suppressed here, because the next call raises it
+            # Add any batches that arrive within `linger`. The timeout cancels the last
+            # `next_batch`, because a call that stayed pending while the caller writes the group
+            # would delay the acks. An error can be suppressed here, because the next call raises it
             # again.
             with suppress(TimeoutError, CipherMQError):
                 while linger and len(group) < _MAX_GROUP_SIZE:

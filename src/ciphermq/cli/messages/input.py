@@ -20,8 +20,8 @@ STANDARD_INPUT: Final = "-"
 class Input:
     """An input file that is read through its descriptor, without a Python buffer.
 
-    A buffer has a lock. A thread that is still reading would hold that lock when the program wants
-    to exit.
+    Python's buffered reader has a lock. A thread that is still blocked in a read would hold that
+    lock when the program wants to exit.
     """
 
     def __init__(self, name: str) -> None:
@@ -40,7 +40,7 @@ class Input:
         """Whether this is a regular file, so that no read waits for a writer."""
         self.is_named_file = self.regular and self._owned
         """Whether this is a regular file, and `name` is its path."""
-        # Files under /proc state a size of 0.
+        # Files under /proc report a size of 0 although they have content, so treat 0 as unknown.
         self.size = (status.st_size or None) if self.regular else None
         file = io.FileIO(self._fd, closefd=False)
         self._reader = SourceReader(file, self.name if self._owned else "standard input")

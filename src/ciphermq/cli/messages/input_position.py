@@ -3,10 +3,11 @@
 The lines of one read and the new position are committed in one transaction. So after a run that
 was killed, the next one resumes at the byte where it stopped: no line is left out or added twice.
 
-This requires the same input. So the position is stored with a checksum of all bytes before it, and
-an input with other bytes is refused. An input that has grown since is accepted: its new part is
-sent. The checksum is a CRC-32, which guards against accidents only: whoever can write the input
-chooses its content anyway, and SHA-256 of everything would slow a bulk send down.
+Resuming is correct only if the input is the same. So the position is stored with a checksum of all
+bytes before it, and an input with other bytes is refused. An input that has grown since is
+accepted: its new part is sent. The checksum is a CRC-32, which guards against accidents only:
+whoever can write the input chooses its content anyway, and SHA-256 of everything would slow a bulk
+send down.
 
 Releases up to 2.0.0b4 store and compare only two digests: of the input's first bytes (the head),
 and of the bytes just before the position (the tail). Those releases insert whole rows, so their
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from ciphermq.client import Outbox
 
 _WINDOW: Final = 64 * limits.KIB
-"""The length of the head and of the tail, in bytes."""
+"""How many bytes are hashed at the input's start (head) and just before the position (tail)."""
 
 _CREATE: Final = """
     CREATE TABLE IF NOT EXISTS ciphermq_inputs (
@@ -54,17 +55,20 @@ _MOVE: Final = (
 
 
 def read_head(source: Input) -> bytes:
-    """Return the first bytes of a regular file for `has_head`, without moving its position."""
+    """Return the first `_WINDOW` bytes of a regular file, without moving its read position."""
     return source.read_start(_WINDOW)
 
 
 def has_head(head: bytes, offset: int, digest: bytes) -> bool:
-    """Return whether `head` fits a stored position's digest. This is a quick, partial check."""
+    """Return whether a file's first bytes, `head`, match the `digest` stored with a position.
+
+    This is a quick, partial check of whether the file is the one that was sent up to `offset`.
+    """
     return sha256(head[:offset]).digest() == digest
 
 
 class InputPosition:
-    """The position of a run in its input, stored so that a later run can find it again."""
+    """How far ``ciphermq send`` has read its input. It is stored so that a later run can resume."""
 
     def __init__(self, outbox: Outbox, source: str) -> None:
         """`source` identifies this input and its destination in the Outbox."""
@@ -88,12 +92,12 @@ class InputPosition:
 
     @property
     def is_within_line(self) -> bool:
-        """Whether the last message so far has no line feed."""
+        """Whether the position is in the middle of a line: the last message had no line feed."""
         return self.offset > 0 and not self._tail.endswith(b"\n")
 
     @property
     def begun(self) -> bool:
-        """Whether this run or an earlier one has added anything of the input."""
+        """Whether this run or an earlier one has added part of this input to the Outbox."""
         return self._stored is not None or self.messages > 0
 
     async def find(self, source: Input) -> None:
@@ -118,8 +122,10 @@ class InputPosition:
                 self._store_checksum(database)
 
     def move_to(self, other: InputPosition) -> None:
-        """Move the stored position to the input of `other`. This input then starts from zero
-        again."""
+        """Hand this input's stored position to the input of `other`, as after a file's rename.
+
+        A later run then reads this input from its start.
+        """
         with self._outbox.transaction() as database:
             for statement in _MOVE:
                 database.execute(statement, (other._source, self._source))

@@ -33,7 +33,10 @@ MessageKey = tuple[str, str]
 
 
 def keep(file: Path, directory: Path, message_id: str, sender: str) -> Path:
-    """Move a message's `file` to its name in `directory`, durably, and return that path."""
+    """Move a payload's `file` into `directory`, named after its message, and return the new path.
+
+    The directory is synced before this returns.
+    """
     with _changing(directory):
         return _rename(file, directory, message_id, sender)
 
@@ -71,8 +74,9 @@ def _rename(file: Path, directory: Path, message_id: str, sender: str) -> Path:
     if hasattr(os, "setxattr"):
         with suppress(OSError):
             os.setxattr(file, _SENDER, sender.encode())
-    # A name never begins with the sender, because ``..`` is a valid client id. On a file system
-    # that ignores case, "Bob" and "bob" collide, so a number may have to follow.
+    # The sender's name is only ever a suffix, because ``..`` is a valid client id and no safe file
+    # name. On a file system that ignores case, "Bob" and "bob" collide, so further candidates end
+    # in a number.
     names = itertools.chain(
         (message_id, f"{message_id}@{sender}"),
         (f"{message_id}@{sender}@{number}" for number in itertools.count(2)),

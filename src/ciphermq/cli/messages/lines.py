@@ -2,8 +2,8 @@
 
 A line keeps the bytes that end it, exactly as in the file (the last may have none), so the payloads
 of a file joined together are the file again. Only a line feed ends a line; a lone carriage return
-is content. Line ends in UTF-16 are different: such input is split at the same byte, so that joining
-still gives the same file, and a warning is printed.
+is content. UTF-16 text is also split after each byte 0x0A, which can be in the middle of a
+character. Joining the payloads still gives the same file, but a warning is printed.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ class RawInput(Protocol):
 
 
 class InputLines:
-    """Reads lines in bulk: each `read` returns the lines that are complete after one read of the
-    source.
+    """Splits an input into lines, and returns many lines at a time.
 
-    So lines from a pipe are returned as soon as they are written, and lines of a file by the
-    thousand. `offset` is the byte after the last returned line.
+    `read` returns as soon as it has a complete line, together with all others that are already
+    available. So lines from a pipe are returned as soon as they are written, and lines of a file by
+    the thousand. `offset` is the byte after the last returned line.
     """
 
     def __init__(self, source: RawInput, *, offset: int = 0, count: int = 0) -> None:

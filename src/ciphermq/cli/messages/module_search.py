@@ -16,8 +16,9 @@ def search_for_module() -> None:
 def search_for_file(file: Path) -> str:
     """Let imports find `file` and the modules that it needs, and return its module's name.
 
-    A file in a package gets its dotted name. Otherwise its relative imports would fail, and an
-    import from the rest of the package would make a second copy of its service.
+    A file in a package gets its dotted name. If it were imported under its bare name, its relative
+    imports would fail. Also, another module of the package could import the file a second time, and
+    so create a second `Service`.
     """
     root = file.parent
     while (root / "__init__.py").is_file() and root not in (Path.cwd(), root.parent):
@@ -29,7 +30,8 @@ def search_for_file(file: Path) -> str:
         root, names = file.parent, [file.stem]
     sys.path.insert(0, str(root))
     if root != file.parent:
-        sys.path.append(str(file.parent))  # a handler may import a neighbour by its bare name
+        # A handler may import a sibling module without its package.
+        sys.path.append(str(file.parent))
     _search_src()
     return ".".join(names)
 
@@ -42,7 +44,7 @@ def _search_src() -> None:
 
 
 def _is_script(file: Path, package: str) -> bool:
-    """Return whether `file` imports a neighbour by its bare name, and so ignores its package."""
+    """Return whether `file` imports a sibling module without the package's name, like a script."""
     try:
         tree = ast.parse(file.with_suffix(".py").read_bytes())
     except (OSError, SyntaxError, ValueError):

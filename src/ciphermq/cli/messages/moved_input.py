@@ -1,8 +1,9 @@
-"""Lets an input resume at its position after the file or its folder was renamed or moved.
+"""Lets ``ciphermq send --outbox`` resume a file after it or its folder was renamed or moved.
 
-A position is stored under the input's absolute path, which is all that older releases look for.
-When an input has no position, it may have had another path. The same content doesn't prove that,
-since two exports may well begin with the same lines. So a second table has what a move keeps:
+The Outbox stores how far each input was sent (its position) under the input's absolute path, which
+is all that older releases look for. An input without a position may have been sent under another
+path. Equal content doesn't prove that, because two different exports may well begin with the same
+lines. So a second table records the properties that survive a move:
 
 - the path from the Outbox to the input, which stays when both move or are mounted elsewhere;
 - the input's inode and its time of modification, for an input that moves without its Outbox.
@@ -37,7 +38,7 @@ _CREATE: Final = """
 
 
 class _StoredInput(NamedTuple):
-    """An input with a position. The last three values are None if an older release stored it."""
+    """A file that an earlier run has sent. Older releases didn't store the last three fields."""
 
     path: str
     offset: int
@@ -48,7 +49,7 @@ class _StoredInput(NamedTuple):
 
 
 class InputMoves:
-    """Records where an input is, and finds the position that it had under another path."""
+    """Recognises an input file that has moved, so that sending resumes where it stopped."""
 
     def __init__(self, outbox: Outbox, file: Path, key_of: Callable[[str], str]) -> None:
         """`file` is the Outbox's file. `key_of` maps a path to the key of its stored position."""
@@ -73,10 +74,14 @@ class InputMoves:
             )
 
     async def follow(self, source: Input) -> str | None:
-        """If `source` was sent under another path, move that position and return that path."""
+        """Check whether `source` was sent under another path, and return that path or None.
+
+        If so, the record of how far the file was sent is transferred to its new path.
+        """
         if not source.is_named_file:
             return None
-        # A log may have been both moved and rotated. Its rotation is followed afterwards.
+        # A log may have been both moved and rotated. So first transfer the positions of the names
+        # that it may have had before the rotation. The caller handles the rotation itself.
         for path in former_names(source.name):
             if not self._position(path).begun:
                 self._move(await self._moved_with_outbox(path, source), path)
@@ -94,16 +99,20 @@ class InputMoves:
         for former in paths:
             if await self._matches(source.name, former):
                 return former
-        # The input's content matches none of those positions. If the former file is still intact,
-        # only the Outbox has moved. Otherwise the input was moved and edited. It then takes over
-        # the position, so that it is refused as changed.
+        # The input doesn't begin with the bytes that were sent from any of those paths. If the
+        # former file still has its bytes, only the Outbox has moved, and the input is a new file.
+        # Otherwise the input was moved and edited. Return its former path then, so that the input
+        # is refused as changed instead of being sent again.
         for former in paths:
             if not await self._matches(former, former):
                 return former
         return None
 
     async def _moved_alone(self, source: Input) -> str | None:
-        """Return the former path of the same file, if that path no longer has the sent bytes."""
+        """Return the former path of a file that was moved without its Outbox, or None.
+
+        If the former path still has the bytes that were sent, the file is a copy and doesn't count.
+        """
         status, name = source.status(), Path(source.name).name
         head = read_head(source)
         for each in self._stored_inputs():
@@ -148,7 +157,7 @@ class InputMoves:
 
 
 def _is_same_file(stored: _StoredInput, name: str, status: os.stat_result) -> bool:
-    """Return whether the file with this `name` and `status` is `stored`, apart from its content."""
+    """Return whether `name` and `status` suggest the file `stored`. Content is not compared."""
     former = Path(stored.path)
     has_same_name = former.name == name
     has_lost_folder = not os.path.exists(former.parent)  # noqa: PTH110 - it never raises
@@ -157,8 +166,8 @@ def _is_same_file(stored: _StoredInput, name: str, status: os.stat_result) -> bo
     has_same_inode = stored.inode == str(status.st_ino)
     if stored.modified_ns == str(status.st_mtime_ns):
         return has_same_inode or has_same_name  # a move to another disk changes the inode
-    # The file was written to since. A new file often gets a deleted file's inode, so the inode
-    # alone proves nothing.
+    # The file has been modified since it was sent. A new file often gets a deleted file's inode, so
+    # the inode alone proves nothing.
     has_changed_disk = has_lost_folder and _disk_of(former) != status.st_dev
     return has_same_name and status.st_size > stored.offset and (has_same_inode or has_changed_disk)
 

@@ -103,7 +103,7 @@ def relay(
         ),
     ] = False,
 ) -> None:
-    """Send an Outbox's messages until SIGTERM, and then hand over to another relay.
+    """Send an Outbox's messages to the broker. After SIGTERM, another relay can take over.
 
     The relay waits while the database or the broker is unavailable, and while another relay is
     sending. It logs to standard error, and exits on an error that waiting can't fix.
@@ -141,9 +141,9 @@ def status(
     """Count the messages that are waiting, lack a receipt, have failed or were rejected.
 
     The command also lists each destination that has messages, with the id of its oldest message,
-    and each reader that was left out because it is revoked. Messages with the same key are sent in
-    order, so one message can hold up the later ones. For the keys that have waited longest, the
-    command names that message, and prints the commands that unblock the key.
+    and each receiver that was left out of messages because it is revoked. Messages with the same
+    key are sent in order, so one message can hold up the later ones. For the keys that have waited
+    longest, the command names that message, and prints the commands that unblock the key.
     """
     import msgspec
 
@@ -203,7 +203,7 @@ def status(
 
 
 def _retryable(outbox: OutboxBase) -> dict[str, set[str]]:
-    """Return the receivers to which `retry` would send each failed or rejected message again."""
+    """Map each failed or rejected message's id to the receivers that `retry` would send it to."""
     receivers: dict[str, set[str]] = {}
     for entry in outbox.failed():
         for message_id in entry.message_ids if entry.retryable else ():
@@ -276,8 +276,8 @@ def rejected(database: DatabaseArgument, as_json: JsonOption = False) -> None:
 def _require_rejected_tables(outbox: OutboxBase, database: str, *, writes: bool) -> None:
     """Raise `StoreError` if PostgreSQL lacks the tables for rejected messages.
 
-    An empty list would hide that nothing was kept. SQLite needs no check, because the relay creates
-    the tables there.
+    Without these tables, rejected messages are not kept, and an empty list would wrongly suggest
+    that there were none. SQLite needs no check, because the relay creates the tables there.
     """
     from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.rejected_messages import NOT_MIGRATED, can_read, has_tables
@@ -296,7 +296,10 @@ def _rejected(outbox: OutboxBase) -> list[RejectedMessage]:
 
 
 def _own_routes(outbox: OutboxBase, to: str) -> set[int]:
-    """Return the routes whose only receiver is `to`. Raises `UsageError` for an unknown name."""
+    """Return the ids of the Outbox's destinations (routes) whose only receiver is `to`.
+
+    Raises `UsageError` if no destination has that receiver.
+    """
     from ciphermq.client.outbox import outcomes
     from ciphermq.client.outbox.base import store_of
 
@@ -310,7 +313,11 @@ def _own_routes(outbox: OutboxBase, to: str) -> set[int]:
 def _retry(
     outbox: OutboxBase, failed_ids: list[str], rejected_ids: list[str], routes: set[int] | None
 ) -> int:
-    """Put the copies on `routes`, or all copies, back for sending. Return how many messages."""
+    """Queue failed and rejected messages for sending again, and return how many were queued.
+
+    A message has a copy for each of its destinations. If `routes` is not None, only the copies for
+    those destinations are queued.
+    """
     from ciphermq.client.outbox import outcomes
     from ciphermq.client.outbox.base import RETRIED_TOGETHER, store_of
 
@@ -344,12 +351,13 @@ def retry(
 ) -> None:
     """Send failed or rejected messages again, under the same ids.
 
-    Without --to, a message goes again to every receiver whose copy has failed or was rejected. --to
-    leaves out a copy that several receivers share: one for a named queue or an exchange, or one
-    without receipts.
+    Without --to, a message is sent again to every receiver for which it has failed or was rejected.
+    Some messages are stored only once for all their receivers: those for a named queue or an
+    exchange, and those without receipts. --to skips such a message if it has other receivers too.
 
-    A service makes a message that it has rejected a dead letter again, without calling its handler.
-    Then `ciphermq dead redrive` has it handled.
+    If a service gets a message again that it has rejected before, it doesn't call the handler, and
+    the message becomes a dead letter again. To have it handled, run `ciphermq dead redrive`
+    afterwards.
     """
     if (everything or all_rejected) == bool(message_ids):
         raise UsageError("give the ids of messages, or --all or --rejected")
@@ -405,15 +413,15 @@ def resend(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Send the messages again that a receiver has lost in a restore of its database.
+    """Resend the messages that a receiver has lost because its database was restored.
 
-    These are all whose receipt "done" has come since TIME. They keep their ids and go oldest first,
-    and the receiver's Inbox drops those that it knows. Only a relay with `keep_payloads` keeps
-    their payloads. It ends with an error if some were not kept. Messages that were sent and have
-    no receipt yet go again too.
+    The command resends every message that the receiver has confirmed as done since TIME, and every
+    sent message that has no receipt yet. The messages keep their ids and go oldest first, and the
+    receiver's Inbox drops the duplicates. A confirmed message can be resent only if the relay ran
+    with `keep_payloads`. The command ends with an error if some payloads were not kept.
 
-    If the receiver's Inbox has `remember`, TIME must lie within that. Older messages get no
-    receipt, and are sent until `outbox cancel`.
+    If the receiver's Inbox forgets ids after a time (`remember`), TIME must be within that time. An
+    older message gets no receipt, and is resent until you run `outbox cancel`.
     """
     import msgspec
 
@@ -424,7 +432,8 @@ def resend(
         try:
             found = outbox.resend(to=to, since=since)
         except KeyboardInterrupt:
-            # A repeated '3h ago' would be a later time, and could leave messages out.
+            # Print the absolute time. If the user repeated a relative one such as '3h ago', it
+            # would mean a later time, and some messages could be left out.
             print(
                 f'interrupted: run the command again with --since "{dates.to_text(since_ms)}". '
                 "Until then, keys may wait",
@@ -478,13 +487,14 @@ def cancel(
 ) -> None:
     """Discard waiting, failed or rejected messages.
 
-    Without --to, every receiver that still lacks a message loses it, and the command names them.
-    --to refuses a copy that several receivers share: one for a named queue or an exchange, or one
-    without receipts.
+    Without --to, a message is cancelled for every receiver that doesn't have it yet, and the
+    command names those receivers. Some messages are stored only once for all their receivers: those
+    for a named queue or an exchange, and those without receipts. --to refuses such a message if it
+    has other receivers too.
 
-    This recalls nothing from the broker, which gets even a delayed message at once. The command
-    says how many of the messages were sent already, and prints the `ciphermq dead drop` that must
-    follow for each rejected one.
+    A message that has reached the broker is not recalled, and even a delayed message goes to the
+    broker at once. The command says how many of the messages were already sent. For each rejected
+    message, it prints the `ciphermq dead drop` command that you must run next.
     """
     from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.recovery import lost_messages
@@ -555,8 +565,8 @@ def cancel_foreign(
 ) -> None:
     """Discard the messages that another identity or deployment has added.
 
-    A relay skips such messages: those from before ./ciphermq was made anew, for example. Give
-    that relay's identity. This needs no broker.
+    A relay skips the messages that another identity has added, for example before you deleted and
+    recreated ./ciphermq. Run the command with the relay's identity. It needs no broker.
     """
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.client.outbox.base import store_of
@@ -597,7 +607,7 @@ def forget_failed(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Remove messages from the list of failed ones, which ends their alert.
+    """Remove messages from the list of failed messages, so that they no longer raise an alert.
 
     Messages that can be retried stay, unless you give --retryable.
     """
@@ -633,7 +643,8 @@ def _open(
     import ciphermq
 
     if _is_postgres(database):
-        # Only adding and relaying open the identity, so the other commands need none.
+        # `PostgresOutbox` requires an identity, but opens it only to add or relay messages. So the
+        # other commands pass a placeholder.
         sender = identity or os.devnull
         with ciphermq.PostgresOutbox(database, identity=sender, receipts=receipts) as outbox:
             yield outbox
@@ -645,8 +656,9 @@ def _open(
 def _connect(path: Path) -> sqlite3.Connection:
     """Open a SQLite file that must already contain an Outbox.
 
-    A mistyped name must not create an empty Outbox, and an application's database must keep its
-    mode and its journal.
+    The file is opened here, and not by `Outbox`, for two reasons. A mistyped name must not create
+    an empty Outbox. And if the file is an application's database, its permissions and journal mode
+    must not change.
     """
     import sqlite3
 

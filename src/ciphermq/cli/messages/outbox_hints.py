@@ -30,7 +30,7 @@ class OutboxHints:
     def __init__(self, database: str, *, is_postgres: bool) -> None:
         """`database` is the argument that the operator has given."""
         self.login_note = ""
-        """A note for the operator, for when the commands lack the address's password."""
+        """A note on how to supply the database's password, if the printed commands omit it."""
         self._database = shlex.quote(database)
         if is_postgres:
             self._hide_password(database)
@@ -62,12 +62,13 @@ class OutboxHints:
         return self.outbox("resend", "--to", to, "--since", dates.to_text(since_ms))
 
     def of_key(self, key: KeyBacklog, retryable_for: set[str]) -> list[str]:
-        """Return the lines that say what blocks a key, and how to unblock it.
+        """Return the lines that say which message holds up an ordering key, and what to do.
 
-        `retryable_for` has the receivers whose copies of the key's first message can be retried.
+        `retryable_for` has the receivers for which that message can be retried.
         """
         first, status = key.first_id, key.first_status
-        # A copy that several receivers share is the message's only one, and `--to` refuses it.
+        # If the message is stored once for several receivers, `--to` can't select one of them. So
+        # add `--to` only for a single receiver.
         only_this_copy = ("--to", *key.receivers) if len(key.receivers) == 1 else ()
         cancel = self.outbox("cancel", first, *only_this_copy)
         retry = self.outbox("retry", first, *only_this_copy)
@@ -114,7 +115,7 @@ def _dead(command: str, queue: str, receivers: tuple[str, ...], *words: str) -> 
     """Return a ``ciphermq dead`` command with an identity that can read the messages' ids."""
     from ciphermq.protocol.ids import DEAD_PREFIX, group_owner
 
-    reader = group_owner(receivers[0]) or receivers[0]  # a group's owner is always a member
-    if queue.startswith("-"):  # the name would be taken for an option
+    reader = group_owner(receivers[0]) or receivers[0]  # a group's owner can decrypt its messages
+    if queue.startswith("-"):  # it would look like an option, so use the "dead." name
         queue = DEAD_PREFIX + queue
     return shlex.join(["ciphermq", "dead", command, queue, *words, "--identity", reader])

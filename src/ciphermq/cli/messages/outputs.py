@@ -1,4 +1,4 @@
-"""The outputs for received batches, which decide when a batch may be acknowledged.
+"""Writes received batches to a stream or a file. A batch is acknowledged after it is written.
 
 `KeptFile` writes each message exactly once. The file and the Inbox can't be changed in one atomic
 step, so the Inbox is authoritative. The order is::
@@ -55,7 +55,7 @@ class Output(Protocol):
 
 
 class StreamOutput:
-    """Writes batches to standard output, a pipe or a device, which have no length to store."""
+    """Writes batches to standard output, a pipe or a device, where a write can't be undone."""
 
     def __init__(self, path: Path | None, renderer: Callable[[bool], Renderer]) -> None:
         """Open `path`, or standard output if it is None.
@@ -110,7 +110,7 @@ class StreamOutput:
     def close(self) -> None:
         """Close a pipe or device; standard output stays open."""
         if self._path is not None:
-            # `write` has already raised this error
+            # If flushing fails here, `write` has already raised the same error.
             with contextlib.suppress(OSError):
                 self._stream.close()
 
@@ -133,7 +133,7 @@ class AppendedFile:
         self._file.append(b"".join(map(self._render, batches)))
 
     async def copy(self, batch: Batch, source: Path) -> None:
-        """See `Output`."""
+        """Append the payload that is in the file `source`, and sync it."""
         del batch
         await in_thread(self._file.append, source)
 
@@ -143,7 +143,11 @@ class AppendedFile:
 
 
 class _Narrowed(Exception):
-    """Raised to roll back a transaction. Its batches keep only the messages that are not done."""
+    """Raised to roll back an Inbox transaction.
+
+    Beginning the transaction has removed the duplicates from its batches, and the rollback doesn't
+    put them back.
+    """
 
 
 class KeptFile:
@@ -152,7 +156,7 @@ class KeptFile:
     def __init__(
         self, path: Path, render: Renderer, inbox: Inbox, inbox_path: Path, *, lines: bool = False
     ) -> None:
-        """Remove what a killed run has written and not committed.
+        """Open the file, and remove any bytes that a killed run wrote but did not commit.
 
         Raises `StoreError` if another run writes to the file.
         """
@@ -171,8 +175,9 @@ class KeptFile:
             database.execute("PRAGMA synchronous = FULL")
             pending = PendingWriteRow(database, self._key)
             database.executescript(_SCHEMA)
-            # The writer's name is stored in an extended attribute, which has little space and is
-            # copied along with the file. So use a digest of the paths.
+            # This receiver is identified by the paths of its Inbox and its file. The name is stored
+            # in an extended attribute, which has little space and is copied along with the file. So
+            # use a digest of the paths.
             name = sha256(os.fsencode(f"{inbox_path.resolve()}\0{self._key}")).hexdigest()
             self._file = FileWriter(
                 path, in_use=_in_use(path), lines=lines, pending=pending, name=name
@@ -202,8 +207,9 @@ class KeptFile:
         Messages that another receiver with the same Inbox has handled meanwhile are left out.
         """
         delivered = [batch.bits for batch in batches]
-        # Filter out duplicates before writing, with a transaction that is rolled back. Removing
-        # their bytes afterwards would be too late, because `tail -f` may have passed them on.
+        # Beginning an Inbox transaction removes duplicates from the batches. So begin one before
+        # writing, and roll it back. Removing the duplicates' bytes afterwards would be too late,
+        # because `tail -f` may have passed them on.
         try:
             with (
                 self._explained(),
@@ -217,7 +223,7 @@ class KeptFile:
             rendered = [batch.bits for batch in batches]
             data = b"".join(map(self._render, batches))
             if rendered != delivered:
-                # The transaction must get the duplicates again, because it acks them.
+                # Put the duplicates back into the batches, so that the real transaction acks them.
                 for batch, bits in zip(batches, delivered, strict=True):
                     batch.narrow(bits)
             with self._explained(), contextlib.suppress(_Narrowed):
@@ -225,12 +231,16 @@ class KeptFile:
                 return
 
     async def copy(self, batch: Batch, source: Path) -> None:
-        """See `Output`. Other processes can use the Inbox while the file is copied."""
+        """Append the payload in the file `source`. The Inbox is not locked during the copy."""
         with self._explained():
             self._commit([batch], [batch.bits], await in_thread(self._file.append, source))
 
     def _commit(self, batches: Sequence[Batch], written: list[int], end: int) -> None:
-        """Record that the `written` messages of the batches are done, or remove their bytes."""
+        """Record in the Inbox that the written messages are done, and that the file ends at `end`.
+
+        `written` has a bit mask of messages for each batch. If the commit fails, or another
+        receiver has handled some of the messages meanwhile, the bytes are removed from the file.
+        """
         try:
             with self._inbox.transaction(*batches) as database:
                 if [batch.bits for batch in batches] != written:
@@ -239,7 +249,8 @@ class KeptFile:
         except AlreadyDone:
             self._file.recover()
         except BaseException:
-            # If the commit has succeeded after all, there is no pending write to remove.
+            # Remove the uncommitted bytes. If the commit has succeeded despite the error, this
+            # removes nothing.
             self._file.recover()
             raise
 

@@ -151,12 +151,13 @@ def receive(
 ) -> None:
     """Show the messages of a queue and acknowledge them, until you stop the command.
 
-    Without --inbox a message can come twice after a crash. Messages that fail verification
-    become dead letters, with the reason. The command waits for a broker that can't be reached,
-    for ever or as long as --idle-timeout says, and prints each new reason to standard error.
+    Without --inbox, a message can come twice after a crash. Messages that fail verification become
+    dead letters, with the reason. If the broker can't be reached, the command says why on standard
+    error, and waits for ever or as long as --idle-timeout says.
 
-    A revoked or expired certificate is an error at the start. Later the command prints it and
-    retries, so it resumes when the identity's directory has a new certificate.
+    If the identity's certificate is revoked or expired at the start, the command fails. If that
+    happens while it runs, it prints the error and keeps trying, so it resumes once the identity's
+    directory has a new certificate.
     """
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.cli.common.loop import run

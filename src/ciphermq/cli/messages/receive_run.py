@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ReceivePlan:
-    """The options of a run."""
+    """The parsed options of ``ciphermq receive``."""
 
     queue: str | None
     exchange: str | None
@@ -100,7 +100,10 @@ async def receive_as_planned(
 
 
 def _summary_stream(to: Path | None) -> TextIO:
-    """Return standard output, or standard error if the messages go to standard output."""
+    """Return the stream for the final summary, so that it stays apart from the messages.
+
+    That is standard output, or standard error if standard output is the messages' file `to`.
+    """
     if to is None or to.is_char_device():
         return sys.stdout
     summary = sys.stdout
@@ -171,7 +174,7 @@ class _ReceiveRun:
         self.interrupted = False
         self.stop = asyncio.Event()
         self._waiting: asyncio.Timeout | None = None
-        """While waiting for the broker, the timeout through which a signal ends the wait."""
+        """The timeout around connecting, or None. A signal makes it expire, to end the wait."""
         self._plan = plan
         self._inbox = inbox
         self._refused = 0
@@ -179,7 +182,7 @@ class _ReceiveRun:
     async def receive(
         self, access: ConnectionOptions, identity: Identity, output: Output | None
     ) -> None:
-        """Receive until a signal, the count or the wait ends the run."""
+        """Receive until a signal arrives, --count is reached, or --idle-timeout expires."""
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._end)
         loop.add_signal_handler(signal.SIGINT, self._interrupt)
@@ -200,9 +203,7 @@ class _ReceiveRun:
 
     @asynccontextmanager
     async def _subscribed(self, client: Client) -> AsyncIterator[None]:
-        """Subscribe as `plan` says. The subscriptions outlast the block, unless --unsubscribe is
-        set.
-        """
+        """Subscribe to the --exchange, if any. With --unsubscribe, undo that after the block."""
         plan = self._plan
         keys = plan.keys or ("",)
         if plan.exchange is not None:
@@ -222,8 +223,8 @@ class _ReceiveRun:
             plan.queue,
             inbox=self._inbox,
             prefetch=prefetch if plan.count is None else min(prefetch, plan.count),
-            # A command may fail, and --count counts only handled messages. So `_execute` does the
-            # counting for a command.
+            # With --exec, --count counts only the messages whose command succeeded. So `_execute`
+            # counts them, and the receiver gets no limit.
             limit=plan.count if plan.command is None else None,
             name=plan.name,
             max_payload=limits.PAYLOAD_IN_MEMORY if plan.files is None else 0,
@@ -303,7 +304,7 @@ class _ReceiveRun:
             if self.received == self._plan.count:
                 self.stop.set()
         elif self.interrupted:
-            message.release()  # Ctrl-C ended the command too: its status says nothing
+            message.release()  # Ctrl-C killed the command too, so count no failed attempt
         else:
             print(
                 f"ciphermq: message {message.id}: the command ended with status {status}; the "

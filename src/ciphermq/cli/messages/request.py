@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Plan:
-    """The options of a run."""
+    """The parsed options of ``ciphermq request``."""
 
     to: str
     file: str

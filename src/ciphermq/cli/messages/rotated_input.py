@@ -1,4 +1,4 @@
-"""Lets a rotated file, such as ``app.log.1``, resume at the position of its former name.
+"""Lets ``ciphermq send --outbox`` resume ``app.log.1`` where it had stopped in ``app.log``.
 
 The file is recognised by its name and its content. The inode would not identify it: logrotate's
 ``copytruncate`` makes a new inode, and file systems reuse the inodes of deleted files.
@@ -28,11 +28,14 @@ def former_names(path: str) -> list[str]:
 
 
 async def follow_rotation(path: str, position_of: Callable[[str], InputPosition]) -> str | None:
-    """If `path` was sent under a former name, move that position to it, and return that name."""
+    """Check whether `path` was sent under its name before a log rotation; return that name or None.
+
+    If so, the record of how far the file was sent is transferred to `path`.
+    """
     for former in former_names(path):
         sent = await bytes_sent(path, position_of(former))
         if not sent or await bytes_sent(former, position_of(former)):
-            continue  # another file, or a copy of one that is still there
+            continue  # `path` is a different file, or only a copy of `former`
         if sent > await bytes_sent(path, position_of(path)):
             position_of(former).move_to(position_of(path))
             return former

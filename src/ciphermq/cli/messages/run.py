@@ -91,8 +91,7 @@ def running_application() -> Iterator[None]:
 
 
 def _application_frames(error: Exception) -> TracebackType | None:
-    """Return the traceback from the application's first frame on, or None if it has no such
-    frame."""
+    """Return the traceback starting at the application's first frame, or None if there is none."""
     frames = error.__traceback__
     while frames and not _is_applications(frames.tb_frame):
         frames = frames.tb_next
@@ -170,7 +169,8 @@ def run_service(
     from ciphermq.client.environment import IDENTITY_VARIABLE, URL_VARIABLE
     from ciphermq.client.identity.identity import Identity
 
-    # As in the Python API, what the service names takes precedence over the environment.
+    # As in the Python API, an identity or URL that is passed to `Service` takes precedence over the
+    # environment. Only an explicit option overrides it.
     who = _option(access.identity, IDENTITY_VARIABLE) or service._identity or service.name
     url = _option(access.url, URL_VARIABLE)
     if not isinstance(who, Identity):

@@ -126,8 +126,9 @@ def send(
     """Encrypt, sign and send each line, and wait until the broker has stored it on disk.
 
     Lines keep their line ends, so `receive --raw` gives the same file. If the broker can't be
-    reached, the command waits for as long as --confirm-timeout. A client of CipherMQ 1.x, whose
-    key `keys trust --one-x` has pinned, gets each line as a 1.x message without its line end.
+    reached, the command waits for as long as --confirm-timeout. To send to a client of CipherMQ
+    1.x, first trust its key with `keys trust --one-x`. It then gets each line as a 1.x message,
+    without the line end.
     """
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.cli.common.loop import run
@@ -185,7 +186,8 @@ async def _send(
             async with connected(access, identity, wait=plan.broker_wait) as client:
                 if plan.outbox and outbox is not None and isinstance(run, SendRun):
                     await run.send_through(outbox, plan.outbox, client)
-                    if encrypts and not outbox.failed():  # an empty Outbox needs no key
+                    # No row is left, so stop keeping old keys for this Outbox.
+                    if encrypts and not outbox.failed():
                         with suppress(OSError):
                             hold_file(identity.keys, str(outbox.path)).unlink()
                 else:

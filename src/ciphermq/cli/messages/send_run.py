@@ -47,7 +47,7 @@ Advance = Callable[[int, int | None], None]
 
 
 class DirectRun(Protocol):
-    """One run without an Outbox, with the counters of a `SendRun`."""
+    """One run of ``ciphermq send`` without an Outbox, in this version's format or that of 1.x."""
 
     confirmed: int
     total: int
@@ -57,7 +57,7 @@ class DirectRun(Protocol):
 
 
 class SendRunType(Protocol):
-    """A factory of runs for receivers that can't open this version's batches."""
+    """Makes runs of ``ciphermq send`` for receivers that understand only CipherMQ 1.x."""
 
     def check(self, plan: SendPlan, receivers: Sequence[str]) -> None:
         """Raise `UsageError` if the plan has an option that these `receivers` don't support."""
@@ -70,11 +70,11 @@ SEND_RUNS: Final = Seam[SendRunType]("send_runs")
 
 
 def v1_run_type(identity: Identity, plan: SendPlan) -> SendRunType | None:
-    """Return the class of runs for a receiver of CipherMQ 1.x, or None if the plan has none.
+    """Return the class that sends in the format of CipherMQ 1.x, or None if no receiver needs it.
 
-    Only the trust file decides that a receiver is a 1.x client: a person has pinned the receiver's
-    1.x key, and the receiver has never had a key record. If the broker had a say, a malicious
-    broker could choose the weaker of the two keys.
+    A receiver counts as a 1.x client if a person has confirmed its 1.x key, and this identity has
+    never seen a key record of it. Only the local file of trusted keys decides this. If the broker
+    had a say, a malicious broker could make us use the receiver's weaker 1.x key.
     """
     pins, known = identity.trust.v1_pins(), identity.trust.clients()
     receivers = [name for name in plan.to if name in pins and name not in known]
@@ -158,16 +158,15 @@ class SendRun:
             yield list(self._with_metadata(found)) if self._plan.has_metadata else list(found)
 
     async def send_through(self, outbox: Outbox, file: Path, client: Client) -> None:
-        """Add the input's new part to `outbox`, which is stored in `file`, and send all its
-        messages.
+        """Add the unsent part of the input to `outbox`, and send all of the Outbox's messages.
 
-        Raises `StoreError` if it is not the input that an earlier run began. Raises `WaitTimeout`,
-        or the broker's refusal, if nothing is confirmed for too long. Unconfirmed messages stay in
-        the Outbox.
+        `file` is the Outbox's file. Raises `StoreError` if the input differs from the one that an
+        earlier run began to send. Raises `WaitTimeout`, or the broker's refusal, if nothing is
+        confirmed for too long. Unconfirmed messages stay in the Outbox.
         """
         async with client.relay(outbox, patient=False, progress=self._confirmed_so_far) as relay:
-            # Read the position only now that the relay has locked the Outbox. Until then, another
-            # run could change the position.
+            # Look up how far the input was sent only after the relay has locked the Outbox. Before
+            # that, another run could still advance.
             moves = InputMoves(outbox, file, self._source_key)
             position = await self._resume(outbox, moves)
             self.total = position.messages
@@ -305,7 +304,7 @@ class SendRun:
 
 @dataclass(frozen=True)
 class SendPlan:
-    """The options of a run."""
+    """The parsed options of ``ciphermq send``."""
 
     to: tuple[str, ...]
     file: str

@@ -3,7 +3,8 @@
 For each client, the table ``public_keys`` holds the encrypted key, a 12-byte nonce and a 16-byte
 tag, each in base64. The code of 1.x encrypts with AES-256-GCM, although its documentation names
 ChaCha20-Poly1305. Both ciphers use the 32 bytes of ``[encryption] aes_key`` and no associated data.
-This module reads both, and writes what 1.x reads, so that an operator can go back to 1.x.
+This module decrypts with either cipher, and encrypts with AES-256-GCM, so that an operator can go
+back to 1.x.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _TAG_SIZE: Final = 16
 
 
 class StoredKey(NamedTuple):
-    """The base64 columns of a row of ``public_keys``, without the client's id."""
+    """A client's encrypted public key, as three base64 columns of the table ``public_keys``."""
 
     ciphertext: str
     nonce: str
@@ -54,7 +55,7 @@ class V1AtRestKey:
         )
 
     def open(self, client: str, stored: StoredKey) -> bytes:
-        """Decrypt a row with either cipher.
+        """Decrypt the stored public key of `client`, trying AES-GCM and then ChaCha20-Poly1305.
 
         Raises `CatalogError` if the row was tampered with, or was encrypted with another key.
         """

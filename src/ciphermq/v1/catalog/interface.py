@@ -1,4 +1,7 @@
-"""The part of a catalog that belongs to 1.x. One conformance suite tests every implementation."""
+"""The interface to the broker's database (the catalog) for the data of CipherMQ 1.x clients.
+
+One conformance suite tests every implementation.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +16,20 @@ class V1Publication(msgspec.Struct, frozen=True):
     """The recorded metadata of a published 1.x message."""
 
     message_id: str
-    """The id that the sender chose. Events refer to the message by
-    `ciphermq.protocol.v1_format.internal_id` instead."""
+    """The id that the sender chose. The broker's records of deliveries and acks use a fixed-size id
+    instead, which `ciphermq.protocol.v1_format.internal_id` derives from this one.
+    """
     client: str
     exchange: str
     routing_key: str
     published_ms: int
     duplicate: bool = False
-    """Whether the broker had already stored the message. The broker may have been killed before it
-    recorded the first publish, so a duplicate adds the row if it is missing. An existing row stays
-    as it is."""
+    """Whether the broker had already stored the message, so that this publish repeats an earlier
+    one.
+
+    The broker may have been killed before it wrote the message's row to the catalog. So a duplicate
+    adds that row if it is missing, and leaves an existing row as it is.
+    """
 
 
 class V1Catalog(CatalogExtension, Protocol):
@@ -38,7 +45,10 @@ class V1Catalog(CatalogExtension, Protocol):
         """Return a client's public key, or None; raise `CatalogError` if it can't be decrypted."""
 
     def note_message(self, publication: V1Publication) -> None:
-        """Record a stored message. Never blocks; drops and counts the row if the buffer is full."""
+        """Buffer the metadata of a stored message, to be written later. This never blocks.
+
+        If the buffer is full, the metadata is dropped, and the loss is counted.
+        """
 
     async def trace_message(self, message_id: str) -> dict[str, str | None] | None:
         """Return everything that is recorded or buffered about a message, or None if it is unknown.

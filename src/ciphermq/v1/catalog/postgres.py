@@ -1,4 +1,4 @@
-"""The 1.x part of the PostgreSQL catalog, in the tables of 1.x itself.
+"""Stores the keys and message metadata of 1.x clients in PostgreSQL, in the tables of 1.x.
 
 As in 1.x, the rows of messages are never pruned. Until a row is written to the database, a copy is
 kept on disk in a `SpoolFile`.
@@ -22,8 +22,9 @@ from ciphermq.v1.catalog.rows import MessageRow, PendingV1Rows, timestamp
 from ciphermq.v1.catalog.spool import SpoolFile
 
 DATABASE_GRACE: Final = 10.0  # limit
-"""How long a delivery or ack of a 1.x message waits for the message's row in PostgreSQL, which may
-be written a moment later."""
+"""How long the broker keeps trying to record the delivery or ack of a 1.x message whose row is not
+in PostgreSQL yet. The row may be written a moment later.
+"""
 
 _log = get_logger("catalog")
 
@@ -67,7 +68,7 @@ class V1PostgresCatalog(V1Catalog, PostgresExtension):
     async def _check_key(self, connection: Connection) -> None:
         """Warn at the start if `aes_key` decrypts none of a sample of the stored keys.
 
-        Otherwise a wrong key would only show at each look-up.
+        Otherwise the operator would learn of a wrong `aes_key` only when clients fail to get keys.
         """
         if self._key is None:
             return
@@ -115,8 +116,9 @@ class V1PostgresCatalog(V1Catalog, PostgresExtension):
                 await connection.execute(statements.ADD_MESSAGES, *zip(*new, strict=True))
             if duplicates := [_columns(row) for row in published if row.duplicate]:
                 await connection.execute(statements.ADD_MISSING, *zip(*duplicates, strict=True))
-        # Apply the events even if an earlier attempt has committed them. The update is idempotent,
-        # and only its result shows which messages have no row yet.
+        # Write the times of deliveries and acks even if an earlier attempt of this flush has
+        # committed them. The update is idempotent, and only its result shows which messages have no
+        # row yet.
         events = [row for row in rows if row.message_id is None]
         return await _update(connection, events) if events else []
 
@@ -127,7 +129,10 @@ class V1PostgresCatalog(V1Catalog, PostgresExtension):
 
 
 async def _update(connection: Connection, events: list[MessageRow]) -> list[MessageRow]:
-    """Write events to their messages' rows. Return the events that must wait for a missing row."""
+    """Write the times of deliveries and acks into their messages' rows.
+
+    Return the `events` whose message has no row yet, and that should be tried again later.
+    """
     heads, tails = zip(*(statements.id_parts(row.internal_id) for row in events), strict=True)
     found = await connection.fetch(
         statements.UPDATE_MESSAGES,
@@ -145,7 +150,7 @@ async def _update(connection: Connection, events: list[MessageRow]) -> list[Mess
 
 
 def _within_grace(row: MessageRow) -> bool:
-    """Return whether an event should keep waiting for its message's row."""
+    """Return whether to retry recording a delivery or ack whose message has no row yet."""
     now = time.monotonic()
     if row.missed_at is None:
         row.missed_at = now

@@ -1,4 +1,4 @@
-"""The rows of 1.x messages in the catalog's buffer."""
+"""Buffers the metadata of 1.x messages in memory, until it is written to the catalog's database."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ciphermq.v1.catalog.interface import V1Publication
 class MessageRow(msgspec.Struct):
     """Buffered changes to a 1.x message's row. None means that a column doesn't change.
 
-    The members are in the order of the table's columns.
+    The fields are in the order of the table's columns.
     """
 
     internal_id: bytes
@@ -31,17 +31,20 @@ class MessageRow(msgspec.Struct):
     missed_at: float | None = None
     """When a flush first found that this message has no row in the database. Not a column."""
     duplicate: bool = False
-    """See `V1Publication.duplicate`. Not a column."""
+    """Whether the broker had already stored the message before this publish. Not a column."""
 
 
 class PendingV1Rows:
-    """Merges a message's publish and its events into one row of the catalog's buffer."""
+    """Merges the publish, deliveries and acks of each message into one buffered row."""
 
     def __init__(self, pending: PendingMetadata) -> None:
         self._pending = pending
 
     def publish(self, publication: V1Publication) -> bool:
-        """Record who published a message. Return False if its id is taken or the buffer is full."""
+        """Record who published a message, and return whether that was recorded.
+
+        It is not recorded if the buffer is full, or already has a publish with the same id.
+        """
         with self._pending.lock:
             row = self._row(internal_id(publication.message_id), publication.published_ms)
             if row is None or row.message_id is not None:
@@ -67,8 +70,7 @@ class PendingV1Rows:
             return False
 
     def restore(self, rows: list[MessageRow]) -> None:
-        """Put events back into the buffer, because the database has no row for their
-        messages yet."""
+        """Buffer deliveries and acks again whose messages have no row in the database yet."""
         with self._pending.lock:
             for old in rows:
                 row = self._pending.restore_message_row(old.internal_id, old)

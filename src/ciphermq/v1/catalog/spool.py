@@ -1,13 +1,12 @@
-"""Spools metadata of 1.x messages to files until PostgreSQL has stored it, in case the broker is
-killed.
+"""Keeps the metadata of 1.x messages in files until PostgreSQL has stored it.
 
-1.x stores a row for each message, so a killed broker must not lose any row. Each publish and event
-is appended to a file as a note. The file is not synced, so the notes survive a crash of the broker,
-but not of the machine.
+1.x stores a row for each message, so a killed broker must not lose any row. Each publish, delivery
+and ack is therefore appended to a file as one record. The file is not synced, so the records
+survive a crash of the broker, but not of the machine.
 
-There are at most two files: the current file, to which new notes are appended, and the previous
-file, whose notes are being written to the database. A starting broker reads both. Duplicate notes
-do no harm, because all notes of a message are merged into one row.
+There are at most two files: the current file, to which new records are appended, and the previous
+file, whose records are being written to the database. A starting broker reads both. Duplicate
+records do no harm, because all records of a message are merged into one row.
 """
 
 from __future__ import annotations
@@ -37,8 +36,10 @@ stored it. It is enough for `MAX_PENDING_METADATA` rows.
 
 _LENGTH: Final = 4
 _MAX_BUFFERED: Final = 32
-"""The most notes that are buffered before a write. The number is small because the journal syncs
-acks in another thread: if the broker is killed after that sync, the buffered ack times are lost.
+"""The most records that are buffered in memory before they are written to the file.
+
+The number is small because another thread syncs acks to the journal. If the broker is killed after
+that sync, the message stays acked, but a buffered record of the ack's time is lost.
 """
 _PRIVATE: Final = 0o600
 _EVENT: Final = b"e"
@@ -58,9 +59,10 @@ class SpooledEvent(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SpoolFile:
-    """The pair of spool files. Only one event loop may use it.
+    """Two alternating files with the message metadata that is not in PostgreSQL yet.
 
-    A disk error is logged once. From then on, new notes are kept only in memory.
+    Only one event loop may use this object. A disk error is logged once. From then on, new metadata
+    is kept only in memory.
     """
 
     def __init__(self, path: Path) -> None:
@@ -76,10 +78,10 @@ class SpoolFile:
     # --- open and close -----------------------------------------------------------------------
 
     def open(self, pending: PendingV1Rows) -> None:
-        """Load the notes from the files into `pending`, and open the current file for appending.
+        """Load the files' records into `pending`, and open the current file for appending.
 
-        Raises `CatalogError` if the files can't be read: a start without them would lose their
-        notes.
+        Raises `CatalogError` if the files can't be read, because starting without them would lose
+        their metadata.
         """
         try:
             for path in sorted(
@@ -91,7 +93,8 @@ class SpoolFile:
                         pending.event(note.event, note.batch_id, note.at_ms)
                     else:
                         pending.publish(note)
-                # Drop a torn note, or notes appended after it would be unreadable.
+                # A crash may have left an incomplete record at the end. Remove it, or the records
+                # that are appended after it would be unreadable.
                 os.truncate(path, whole)
                 self._current = self._paths.index(path)
             self._open_current()
@@ -102,8 +105,7 @@ class SpoolFile:
             ) from error
 
     def close(self) -> None:
-        """Write the buffered notes and close the file. The files stay on disk for the
-        next start."""
+        """Write the buffered records and close the file. The files stay for the next start."""
         self._write()
         if self._descriptor >= 0:
             os.close(self._descriptor)
@@ -112,15 +114,15 @@ class SpoolFile:
     # --- notes ----------------------------------------------------------------------------------
 
     def add_publication(self, publication: V1Publication) -> None:
-        """Note that a message was published."""
+        """Append a record that a message was published."""
         self._note(_PUBLISHED + _pack(msgspec.structs.astuple(publication)))
 
     def add_event(self, event: str, batch_id: bytes, at_ms: int) -> None:
-        """Note an event of a message."""
+        """Append a record that a message was delivered or acked."""
         self._note(_EVENT + _pack(SpooledEvent(event, batch_id, at_ms)))
 
     def add_deferred(self, rows: list[MessageRow]) -> None:
-        """Write new notes for the events that still wait for their messages' rows."""
+        """Append records again for deliveries and acks whose messages have no database row yet."""
         for row in rows:
             for event, at_ms in (("delivered", row.delivered_ms), ("acked", row.acked_ms)):
                 if at_ms is not None:
@@ -137,7 +139,10 @@ class SpoolFile:
             asyncio.get_running_loop().call_soon(self._write)
 
     def _write(self) -> None:
-        """Write the buffered notes. This runs once per loop iteration, before replies are sent."""
+        """Write the buffered records to the current file.
+
+        This normally runs once per iteration of the event loop, before replies are sent.
+        """
         self._writing = False
         notes, self._notes = self._notes, []
         if not notes or self._descriptor < 0:
@@ -163,7 +168,7 @@ class SpoolFile:
     # --- the two files --------------------------------------------------------------------------
 
     def rotate(self) -> None:
-        """Switch to the other file, because the notes so far are being written to the database.
+        """Switch to the other file, because the records so far are being written to the database.
 
         Does nothing if the other file still exists, because the previous flush has not finished.
         """
@@ -176,8 +181,11 @@ class SpoolFile:
             self._open_current()
 
     def delete_previous(self) -> None:
-        """Delete the previous file, whose notes are now in the database or in the current file."""
-        self._write()  # write the deferred events first, or a kill in between would lose them
+        """Delete the previous file after a flush to the database.
+
+        Each of its records is now in the database, or was appended again to the current file.
+        """
+        self._write()  # write the re-appended records first, or a kill could lose them
         with self._logging_errors():
             self._paths[1 - self._current].unlink(missing_ok=True)
 
@@ -198,7 +206,7 @@ class SpoolFile:
 
 
 def _read(data: bytes) -> tuple[list[SpooledEvent | V1Publication], int]:
-    """Return a file's complete notes and their length in bytes. A torn last note is left out."""
+    """Return a file's records and their total size in bytes, without an incomplete last one."""
     notes: list[SpooledEvent | V1Publication] = []
     at = 0
     while (begin := at + _LENGTH) <= len(data):

@@ -43,9 +43,10 @@ ADD_MESSAGES: Final = f"""{_ADD}
 """Adds the rows of new messages. If a client reuses one of its ids, the new message takes over the
 row, as in 1.x.
 
-If both the id and the time are equal, the same message is being recorded twice: first by a broker
-that was killed before it saw the commit, and now by the next broker. The next broker may have read
-only some of the message's events, so the stored times are merged instead of replaced.
+If both the id and the publish time equal those of an existing row, the same message is being
+recorded twice. That happens when a broker committed the row but was killed before it learnt of the
+commit, and the restarted broker writes the row again. The restarted broker may know only some of
+the message's deliveries and acks, so the stored times are merged instead of replaced.
 """
 
 ADD_MISSING: Final = f"""{_ADD}
@@ -53,8 +54,9 @@ ADD_MISSING: Final = f"""{_ADD}
         acknowledged_time = COALESCE(excluded.acknowledged_time, m.acknowledged_time)
         WHERE m.client_id IS NOT DISTINCT FROM excluded.client_id
 """
-"""Adds the rows of duplicate publishes, if they are missing. An existing row keeps the values of
-the first publish."""
+"""Adds rows for messages that were published a second time, if their rows are missing. An existing
+row keeps the values of the first publish.
+"""
 
 UPDATE_MESSAGES: Final = f"""
     UPDATE message_metadata AS m SET
@@ -75,5 +77,5 @@ TRACE_MESSAGE: Final = """
 
 
 def id_parts(internal_id: bytes) -> tuple[bytes, bytes]:
-    """Return the head and the tail of an internal id, by which `UPDATE_MESSAGES` finds a row."""
+    """Return the two slices of a message's internal id by which `UPDATE_MESSAGES` finds its row."""
     return internal_id[:6], internal_id[9:16]

@@ -30,8 +30,8 @@ def make(
 ) -> None:
     """Make the certificates of a CipherMQ 1.x deployment: authority, server, clients.
 
-    Only for deployments that keep 1.x clients. What `ciphermq init` makes is safer in every
-    respect.
+    Use this only for a deployment that still has 1.x clients. Otherwise use `ciphermq init`, which
+    is safer.
     """
     from ciphermq.deployment import DEFAULT_HOSTS
     from ciphermq.v1 import certificates

@@ -33,7 +33,7 @@ _log = get_logger("client")
 
 
 class V1Console:
-    """The console of one program."""
+    """Prints the events of ``ciphermq sender`` or ``ciphermq receiver``, and logs them to files."""
 
     def __init__(self, program: str, logging: LoggingPart | None, *, as_json: bool) -> None:
         """Start the console, and the log files if `logging` is given.

@@ -23,7 +23,7 @@ def make(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Make a pair of X25519 keys as receivers of CipherMQ 1.x have them, in two files."""
+    """Make an X25519 key pair for a receiver of CipherMQ 1.x, and write it to two files."""
     from ciphermq.v1 import keys as v1
 
     key = v1.V1Key.create(out)
@@ -38,7 +38,7 @@ def make(
 
 @with_access
 def offer(access: ConnectionOptions, as_json: JsonOption = False) -> None:
-    """Register your key for messages of CipherMQ 1.x, so that its senders can seal to it.
+    """Register your 1.x key with the broker, so that CipherMQ 1.x senders can encrypt for you.
 
     Both the identity's identity.toml and the broker must enable [one_x].
     """

@@ -1,5 +1,4 @@
-"""``ciphermq sender`` and ``ciphermq receiver``: the clients of CipherMQ 1.x, with its
-config.json."""
+"""``ciphermq sender`` and ``ciphermq receiver``: replacements for the clients of CipherMQ 1.x."""
 
 from __future__ import annotations
 
@@ -73,11 +72,12 @@ def sender(
     dialect: _DialectOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Send messages as the sender of CipherMQ 1.x does, from its own config.json.
+    """Send messages like the sender of CipherMQ 1.x, configured by its config.json.
 
-    It sends each line of FILE to each receiver: `echo hello | ciphermq sender -`. Without FILE, it
-    sends the sample messages that the section `sender` describes. Each message is sent until the
-    server has acknowledged it; the status is 0 only if all were.
+    The command sends each line of FILE to each receiver: `echo hello | ciphermq sender -`. Without
+    FILE, it sends the sample messages that the configuration's section `sender` describes. A
+    message is retried if the server doesn't acknowledge it. The exit status is 0 only if all
+    messages were acknowledged.
     """
     from ciphermq.v1.cli.console import V1Console
     from ciphermq.v1.client_settings import SenderFile
@@ -118,8 +118,8 @@ def _texts_of(source: str | None) -> Iterator[AsyncIterator[list[bytes]] | None]
 def _warn_of_unread_input() -> None:
     """Warn if standard input is a pipe or a file with content.
 
-    A script that sends sample messages may have such an input for unrelated reasons. So the input
-    is read only if the user passes `-`.
+    The user may expect that input to be sent. But it is read only if the user passes `-`, because a
+    script that wants the sample messages may have such an input for unrelated reasons.
     """
     with suppress(OSError):  # standard input may be closed
         status = os.fstat(0)
@@ -162,10 +162,11 @@ def receiver(
     dialect: _DialectOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Receive messages as the receiver of CipherMQ 1.x does, from its own config.json.
+    """Receive messages like the receiver of CipherMQ 1.x, configured by its config.json.
 
-    Each message is on disk in the file of received messages, exactly once, before it is
-    acknowledged. Runs until it is stopped, and waits for a server that can't be reached.
+    Each message is written to the file of received messages exactly once, and is acknowledged only
+    when it is on disk. The command runs until it is stopped, and waits for a server that can't be
+    reached.
     """
     from ciphermq.v1.cli.console import V1Console
     from ciphermq.v1.client_settings import ReceiverFile

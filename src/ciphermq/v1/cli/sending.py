@@ -1,4 +1,4 @@
-"""How ``ciphermq send`` sends to a client of CipherMQ 1.x, whose key a person has pinned."""
+"""Lets ``ciphermq send`` send to a client of CipherMQ 1.x whose key a person has confirmed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class V1SendRun:
-    """Sends one input, with the same counters as `ciphermq.cli.messages.send_run.SendRun`."""
+    """One run of ``ciphermq send`` to a 1.x client. `confirmed` and `total` count its messages."""
 
     def __init__(self, plan: SendPlan, source: Input, advance: Advance | None) -> None:
         self.confirmed = 0
@@ -66,8 +66,7 @@ class V1SendRun:
             await self._send(client, texts)
 
     async def _send(self, client: Client, payloads: list[bytes]) -> None:
-        """Send `payloads` in order and wait for their confirms. Raises the first error
-        that occurs."""
+        """Send `payloads` in order and wait for their confirms, or raise the first error."""
         if self._key is None:
             first, *payloads = payloads
             self._key = await self._find_queue(client, first)

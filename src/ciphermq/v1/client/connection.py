@@ -126,7 +126,7 @@ class V1ClientConnection:
         with contextlib.suppress(OSError, TimeoutError):
             async with asyncio.timeout(_CLOSE):
                 await self._writer.drain()
-                # After a second `close`, `abort` fails on Python 3.11.2.
+                # Don't close the writer twice: on Python 3.11.2, the `abort` below would then fail.
                 if not self._writer.is_closing():
                     self._writer.close()
                 await self._writer.wait_closed()

@@ -1,4 +1,4 @@
-"""The keys of 1.x receivers, checked against their pinned fingerprints.
+"""Caches the public keys of 1.x receivers, and checks them against confirmed fingerprints.
 
 A 1.x key is not signed by its owner, so a hostile server could hand out its own key and read the
 messages. The only protection is pinning: a person compares the key's fingerprint with its owner, by
@@ -26,11 +26,10 @@ V1_KEY_CACHE: Final = 1000  # limit
 
 
 class V1KeyCache:
-    """The 1.x keys of receivers that a person has pinned, by client id.
+    """Fetches receivers' 1.x keys from the broker, and accepts only keys that a person confirmed.
 
-    The broker could send a wrong key. So at each use, the pin is read from its file and the key is
-    compared with it. Only the broker's answer is cached, for the same time as a verified key
-    record.
+    The broker could send a wrong key. So at each use, the confirmed (pinned) fingerprint is read
+    from its file, and the key is compared with it. Only the broker's answer is cached.
     """
 
     def __init__(
@@ -63,8 +62,10 @@ class V1KeyCache:
         return await self.newest(client)
 
     async def newest(self, client: str) -> bytes:
-        """Fetch the client's key from the broker and check its pin. Raises the same errors as
-        `key`."""
+        """Fetch the client's key from the broker, and check it against the confirmed fingerprint.
+
+        Raises the same errors as `key`.
+        """
         return await self._checked(client, await self._cache.fetch(client))
 
     async def _checked(self, client: str, key: bytes) -> bytes:

@@ -43,11 +43,11 @@ from ciphermq.v1.protocol.messages import Command, Reply
 from ciphermq.v1.seal import seal_message
 
 _LOST_CONNECTIONS: Final = 3
-"""The number of connections that end without an answer at which a request fails."""
+"""A request fails once this many of its connections have ended without an answer."""
 
 
 class V1PeerExchange:
-    """The implementation of `V1Peers`."""
+    """Implements `client.v1` (`V1Peers`), through which a client reaches CipherMQ 1.x clients."""
 
     def __init__(self, context: ClientContext, publisher: OrderedPublisher) -> None:
         self._context = context
@@ -56,7 +56,7 @@ class V1PeerExchange:
         self._keys = V1KeyCache(context.identity.trust, self._fetch_key)
 
     async def register_key(self) -> None:
-        """See `V1Peers.register_key`."""
+        """Register this identity's 1.x key with the broker. See `V1Peers.register_key`."""
         reader = self._context.identity.v1
         if reader is None:
             raise ConfigError(
@@ -69,19 +69,19 @@ class V1PeerExchange:
             raise _refused("the 1.x key was not registered", reply)
 
     async def public_key(self, client: str) -> bytes:
-        """See `V1Peers.public_key`."""
+        """Fetch and check the 1.x key of `client`. See `V1Peers.public_key`."""
         return await self._keys.newest(client)
 
     async def send(
         self, to: str, payload: Payload, *, exchange: str = "", routing_key: str | None = None
     ) -> str:
-        """See `V1Peers.send`."""
+        """Send a 1.x message, and return its id once it is confirmed. See `V1Peers.send`."""
         return await (await self.post(to, payload, exchange=exchange, routing_key=routing_key))
 
     async def post(
         self, to: str, payload: Payload, *, exchange: str = "", routing_key: str | None = None
     ) -> asyncio.Future[str]:
-        """See `V1Peers.post`."""
+        """Begin to send a 1.x message, and return a future for its id. See `V1Peers.post`."""
         dialect = self._dialect()
         message = outgoing_message(payload)
         message_id = f"{self._context.name}-{secrets.token_hex(16)}-{to}"
@@ -95,8 +95,8 @@ class V1PeerExchange:
                     public_key=await self._keys.key(to),
                     dialect=dialect,
                     sent_time=datetime.fromtimestamp(message.sent_ms / 1000, UTC).isoformat(),
-                    # The PUBLISH frame has no fields for the route, so it goes into the message.
-                    # 1.x receivers ignore unknown members.
+                    # The PUBLISH frame has no fields for the exchange and the routing key, so they
+                    # go into the message's JSON. 1.x receivers ignore unknown JSON fields.
                     others={
                         "exchange": exchange,
                         "routing_key": to if routing_key is None else routing_key,
@@ -139,7 +139,7 @@ class V1PeerExchange:
     # --- requests ---------------------------------------------------------------------------
 
     async def _fetch_key(self, client: str) -> bytes:
-        """Ask the broker for the key of `client`. The key is not checked against its pin yet."""
+        """Ask the broker for the key of `client`. The caller must check the key's fingerprint."""
         reply = await self._ask(messages.GetKey(client))
         if reply is messages.FixedReply.KEY_NOT_FOUND:
             raise UnknownReceiver(f"no client {client!r} has registered a key of CipherMQ 1.x")

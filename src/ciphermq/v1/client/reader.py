@@ -29,7 +29,7 @@ MESSAGE_ID = "message_id"
 
 
 class V1Reader:
-    """Opens 1.x messages with an identity's 1.x key, in the configured dialect."""
+    """Decrypts 1.x messages with an identity's 1.x key, by the method that its settings name."""
 
     def __init__(self, key: V1Key, settings: V1IdentitySettings) -> None:
         self.key = key
@@ -44,7 +44,8 @@ class V1Reader:
         Raises `IdentityError` if there is no key for 1.x, or if that key is also one of `others`.
         """
         path = directory / settings.keys / PRIVATE_FILE
-        # A mounted secret has no subdirectories.
+        # An identity that is mounted as a container's secret has no subdirectories, so its key file
+        # has the directory's name as a prefix.
         if (flat := directory / f"{settings.keys}.{PRIVATE_FILE}").exists():
             path = flat
         if not path.exists():
@@ -53,8 +54,8 @@ class V1Reader:
                 f"`ciphermq keys make --out {path.parent}`"
             )
         key = V1Key.load(path)
-        # The 1.x key must differ from the keys for sealed batches, so that opening one kind of
-        # message reveals nothing about the other. A substring test is needed, because a hybrid
+        # The 1.x key must differ from the keys for this version's batches, so that opening one kind
+        # of message reveals nothing about the other. A substring test is needed, because a hybrid
         # public key contains an X25519 key.
         if any(key.public_key in bytes(other.public_key) for other in others):
             raise IdentityError(
@@ -64,7 +65,10 @@ class V1Reader:
         return cls(key, settings)
 
     def open(self, sealed: Buffer, receiver: str, published_ms: int) -> tuple[Messages, bytes]:
-        """See `V1Opener.open`. The message's own id is in a header."""
+        """Decrypt a 1.x message, and return it as a batch of one, with the batch's id.
+
+        The id that the 1.x sender chose is in the header ``message_id``. See `V1Opener.open`.
+        """
         message = parse(sealed)
         text = open_message(message, receiver=receiver, key=self.key, dialect=self._dialect)
         sent_ms = _sent_ms(message.sent_time, published_ms)
@@ -76,7 +80,7 @@ load_reader: V1ReaderLoader = V1Reader.load
 
 
 def dialect_of(settings: V1IdentitySettings) -> Dialect:
-    """Return the dialect of an identity's 1.x peers."""
+    """Return the variant of 1.x encryption that the identity's settings name for its peers."""
     seal, cipher = SessionSeal(settings.dialect), PayloadCipher(settings.cipher)
     return Dialect(seal, cipher, settings.separate_tag)
 

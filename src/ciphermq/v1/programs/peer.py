@@ -1,4 +1,4 @@
-"""A 1.x client's server and identity, and the requests that both programs send."""
+"""Code that the 1.x sender and receiver share: connecting, and declaring their queues."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from ciphermq.v1.protocol.messages import Command
 from ciphermq.v1.tls import v1_client_context
 
 LOCALHOST: Final = "localhost"
-"""The server name for TLS, whatever the address, as in 1.x."""
+"""The name that most 1.x clients expect in the server's certificate, whatever its address."""
 RETRY_PAUSE: Final = 1.0
 """Seconds before a client connects again."""
 
@@ -54,8 +54,10 @@ class V1Peer:
 
     @classmethod
     def of(cls, file: ClientFile) -> V1Peer:
-        """Build the peer from a configuration. Raises `ConfigError` or `IdentityError` for bad
-        files."""
+        """Read the server's address and the client's TLS files from a configuration.
+
+        Raises `ConfigError` or `IdentityError` if one of those files is unusable.
+        """
         tls = file.tls
         read_context = partial(
             v1_client_context,
@@ -78,8 +80,10 @@ class V1Peer:
         )
 
     async def connect(self, limit: float) -> V1ClientConnection:
-        """Connect with the current certificate files. Raises the errors of
-        `V1ClientConnection.open`."""
+        """Connect within `limit` seconds, reading the certificate files again.
+
+        Raises the errors of `V1ClientConnection.open`.
+        """
         where, context = (self.host, self.port), await in_thread(self._newest)
         return await V1ClientConnection.open(
             where, context, server_name=self.server_name, limit=limit
@@ -89,7 +93,7 @@ class V1Peer:
         try:
             return self.read_context()
         except IdentityError:
-            return self.context  # the files are being replaced, so use the first context
+            return self.context  # the files may be mid-replacement: use the start-up context
 
 
 def check_files(file: ClientFile, path: Path) -> None:
@@ -104,10 +108,11 @@ def check_files(file: ClientFile, path: Path) -> None:
 
 
 def dialect_of(file: ClientFile, dialect: str | None, *, v1_5: bool) -> Dialect:
-    """Return the dialect from the option `dialect`, the file's ``one_x``, or the file's generation.
+    """Return which variant of 1.x encryption to use.
 
-    The first of these that names a dialect wins. `v1_5` says that other evidence, such as the key's
-    location, points to 1.5.
+    The option `dialect` takes precedence, then the file's section ``one_x``, and then the version
+    of 1.x that the file was written for. `v1_5` says that other evidence, such as the key's
+    location, points to version 1.5.
     """
     said, generation = file.one_x, file.generation
     newest = v1_5 or generation is Generation.V1_5
@@ -121,8 +126,10 @@ def dialect_of(file: ClientFile, dialect: str | None, *, v1_5: bool) -> Dialect:
 
 
 async def declare(line: V1ClientConnection, binding: BindingPart, say: Reporter) -> None:
-    """Declare a queue, an exchange and their binding. As in 1.x, refusals are reported and
-    otherwise ignored: later commands show whether they matter."""
+    """Declare a queue, an exchange and their binding.
+
+    As in 1.x, a refusal is only printed. If it matters, a later command fails.
+    """
     queue, exchange = binding.queue_name, binding.exchange_name
     commands: list[tuple[str, Command]] = [
         ("queue declaration", messages.V1DeclareQueue(queue)),

@@ -57,8 +57,7 @@ class _Acks:
         return len(self._sent)
 
     def send(self, message_ids: Iterable[str], now: float) -> list[str]:
-        """Start tracking acks for `message_ids`, and return the ids that were not
-        tracked already."""
+        """Start tracking acks for `message_ids`, and return the ids that are new."""
         fresh = [each for each in message_ids if each not in self._sent]
         self._sent.update((each, (now + ACK_TIMEOUT, 1)) for each in fresh)
         return fresh
@@ -73,8 +72,7 @@ class _Acks:
         return next((due for due, _ in self._sent.values()), None)
 
     def overdue(self, now: float) -> tuple[list[str], list[str]]:
-        """Return the ids whose acks must be resent now, and the ids that have used up their
-        attempts."""
+        """Return the ids whose acks must be resent now, and those that have no attempts left."""
         late = [(each, attempts) for each, (due, attempts) in self._sent.items() if due <= now]
         for message_id, _ in late:
             del self._sent[message_id]
@@ -99,8 +97,7 @@ class V1Receiver:
         count: int | None = None,
         wait: float | None = None,
     ) -> None:
-        """Prepare a receiver that stops after `count` new messages, or `wait` seconds
-        without any."""
+        """Prepare a receiver that stops after `count` new messages, or `wait` idle seconds."""
         self._file = file
         self._peer = peer
         self._key = key
@@ -119,7 +116,7 @@ class V1Receiver:
         self._latest = time.monotonic()
         self._stop = asyncio.Event()
         self.received = 0
-        """Number of new messages."""
+        """The number of messages received in this run, not counting duplicates."""
 
     def stop(self) -> None:
         """End once the current messages are on disk and acknowledged."""
@@ -253,8 +250,10 @@ class V1Receiver:
         return None if self._wait is None else self._latest + self._wait
 
     async def _await_confirmations(self, connection: V1ClientConnection) -> None:
-        """Wait briefly for the last acks to be confirmed. Unacked messages are
-        redelivered later."""
+        """Wait briefly for the server to confirm the last acks.
+
+        If an ack is lost, its message is redelivered on a later connection.
+        """
         try:
             async with asyncio.timeout(_CLOSE_TIMEOUT):
                 while len(self._acks):
@@ -295,7 +294,7 @@ class V1Receiver:
     def _opened(self, message: MessageReply) -> ReceivedMessage | None:
         """Decrypt a message, or return None if that fails. Each failed message is reported once."""
         try:
-            # A message with an invalid id could not be acked.
+            # Refuse an invalid id now, because we would not be able to send an ack for it.
             v1_format.check_message_id(message.message_id)
             text = self._open(message.message)
         except BatchError as error:
@@ -316,8 +315,8 @@ class V1Receiver:
         for cipher in self._ciphers:
             dialect = Dialect(self._dialect.seal, cipher, self._dialect.separate_tag)
             try:
-                # As in 1.x, the named receiver is not checked: whoever has the key may read the
-                # message.
+                # As in 1.x, don't check that the message names us as its receiver: whoever has the
+                # key may read it.
                 text = open_message(
                     message, receiver=message.receiver, key=self._key, dialect=dialect
                 )

@@ -43,7 +43,7 @@ _CHUNK: Final = 1_000
 
 
 class ReceivedMessage(NamedTuple):
-    """An opened message."""
+    """A decrypted message."""
 
     message_id: str
     text: str
@@ -86,8 +86,9 @@ class ReceivedFile:
         self._file = FileWriter(self.path, in_use=in_use, lines=True, pending=pending, name=name)
         stack.callback(self._file.close)
         write = pending.load()
-        # The index is not synced, so after a power cut it may not show that a write was committed
-        # and acked. Therefore a complete write is kept.
+        # The index is not synced. So after a power cut, a write can look unfinished although its
+        # messages were acked. Removing it would lose them, so keep a write whose bytes are all
+        # there.
         rotated = self._file.recover(keep_complete=True)
         self._catch_up(None if write is None else write.offset, rotated)
 
@@ -102,8 +103,7 @@ class ReceivedFile:
         self._parts.close()
 
     def __contains__(self, message_id: object) -> bool:
-        """Return whether a message with this id has been written to the file, even before a
-        rotation."""
+        """Return whether a message with this id was written to the file or a rotated one."""
         key = internal_id(str(message_id))
         try:
             found = self._ids.execute("SELECT 1 FROM shown WHERE id = ?", (key,)).fetchone()
@@ -112,8 +112,11 @@ class ReceivedFile:
         return found is not None
 
     def add(self, messages: Iterable[ReceivedMessage]) -> None:
-        """Append new messages, and sync them to disk. Raises `StoreError` if that fails; then none
-        of them is in the file."""
+        """Append new messages, and sync them to disk.
+
+        Raises `StoreError` if the file or its index can't be written. The messages must then not be
+        acked.
+        """
         added = list(messages)
         data = b"".join(message.line() for message in added)
         try:
@@ -129,8 +132,9 @@ class ReceivedFile:
         earlier. `rotated` holds further lines, which a killed run wrote to a file that has since
         been renamed.
         """
-        # A message whose id is in the index gets acked. A killed run may not have synced its last
-        # lines, so sync them before indexing them.
+        # A redelivered message is acked without being written if its id is in the index, so its
+        # line must be on the disk. A killed run may not have synced its last lines. So sync them
+        # before indexing them.
         system.sync_data(self._file.descriptor)
         about = os.fstat(self._file.descriptor)
         known = self._ids.execute("SELECT inode, read FROM file").fetchone()

@@ -1,9 +1,9 @@
 """The sender of CipherMQ 1.x: sends messages to each of its receivers until they are acknowledged.
 
-The sender sends a window of messages before it reads the first ACK. If a message gets no ACK, the
-same bytes are sent again. An attempt counts as failed if the server refuses the message, doesn't
-answer in time, or closes the connection before any ACK. Losing a connection that has delivered an
-ACK doesn't count, so a server may be restarted any number of times.
+The sender sends several messages without waiting for their ACKs. If a message gets no ACK, the same
+bytes are sent again. An attempt counts as failed if the server refuses the message, doesn't answer
+in time, or closes the connection before any ACK. Losing a connection that has delivered an ACK
+doesn't count, so a server may be restarted any number of times.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _FOR_MESSAGE: Final = " for message "
 
 @dataclass(slots=True)
 class V1OutgoingMessage:
-    """One message to one receiver, sealed once."""
+    """One message to one receiver. It is encrypted once, so each retry sends the same bytes."""
 
     message_id: str
     receiver: str
@@ -65,8 +65,7 @@ class V1OutgoingMessage:
 
 
 class V1Sender:
-    """Runs one sender. The results in `acknowledged` and `failed` are valid however the
-    run ends."""
+    """Runs one sender. `acknowledged` and `failed` hold the results, even after an error."""
 
     def __init__(
         self,
@@ -186,14 +185,16 @@ class V1Sender:
     # --- connections ------------------------------------------------------------------------
 
     async def _connect(self, purpose: str) -> V1ClientConnection:
-        """Connect and declare the bindings; retries for ``tcp_connect_timeout_secs`` while the
-        server is unavailable."""
+        """Connect, and declare the configuration's queues and bindings.
+
+        While the server is unavailable, this retries for ``tcp_connect_timeout_secs``.
+        """
         limit = self._pace.tcp_connect_timeout_secs
         deadline = time.monotonic() + limit
         while True:
             try:
-                # The pause may have run past the deadline. Give the last attempt enough time
-                # anyway, so that it fails with its real error.
+                # Little or no time may be left before the deadline. Give the attempt up to a second
+                # anyway, so that it fails with its real error and not with a timeout.
                 return await self._open(purpose, max(deadline - time.monotonic(), min(limit, 1.0)))
             except _UNAVAILABLE as error:
                 if time.monotonic() + RETRY_PAUSE >= deadline:
@@ -294,8 +295,11 @@ class V1Sender:
             pass
 
     async def _send_over_one_connection(self) -> bool:
-        """Send over a new connection. Return True if all messages are settled, False if
-        it failed."""
+        """Open a connection, and send the remaining messages over it.
+
+        Return True once each message is acknowledged or has failed, or False if the connection was
+        lost before that.
+        """
         connection = await self._connect("for sending messages")
         self._progress = False
         try:
@@ -319,7 +323,7 @@ class V1Sender:
         return True
 
     async def _fill(self, connection: V1ClientConnection) -> bool:
-        """Send messages until the window is full. Return whether any answers are outstanding."""
+        """Send messages up to the in-flight limit. Return whether any answers are outstanding."""
         while len(self._in_flight) < self._window:
             group = await self._next_group()
             if not group:
@@ -346,7 +350,7 @@ class V1Sender:
         return []
 
     async def _pace_batches(self, group: list[V1OutgoingMessage]) -> None:
-        """Pause after each batch."""
+        """Pause for ``batch_delay_ms`` if `group` completes a batch of new messages."""
         if group[-1].attempts or not self._pace.batch_delay_ms:
             return
         if self._file.generation is Generation.V1_4_0 or self._groups % self._pace.batch_size == 0:
@@ -397,8 +401,7 @@ class V1Sender:
         return [message for message in self._in_flight.values() if message.group == oldest.group]
 
     def _lost(self, error: Exception) -> None:
-        """After a lost connection, queue its unanswered messages for resending, ahead of
-        new ones."""
+        """Queue a lost connection's unanswered messages for resending, ahead of new ones."""
         out, self._in_flight = list(self._in_flight.values()), {}
         self._say("lost", f"Connection lost: {error}", unacknowledged=len(out))
         counts = not self._progress or isinstance(error, WaitTimeout)
@@ -436,8 +439,10 @@ class V1Sender:
 
 
 def _new_correlation_id() -> str:
-    """Return a random id of 128 bits. With the 32 bits of 1.x, ten thousand messages
-    can collide."""
+    """Return a random id of 128 bits.
+
+    1.x uses only 32 bits, with which a collision among ten thousand messages is a real risk.
+    """
     return secrets.token_hex(16)
 
 

@@ -1,7 +1,7 @@
 """Encodes and decodes commands and replies as lines. `messages` describes them.
 
-Encoding always yields exactly one line. A name, id or reason that comes from another client can't
-inject a line break, or a space into a word.
+Encoding always yields exactly one line. So a name, id or reason that comes from another client
+can't inject a line break, and can't split one argument into two with a space.
 """
 
 from __future__ import annotations
@@ -48,8 +48,9 @@ MAX_BATCH_LINE: Final = 12 * limits.MIB
 """Length of a ``publish_batch`` line: enough for `MAX_V1_BATCH` small messages."""
 
 MAX_REASON: Final = 500
-"""Characters of an error's text in the 1.x protocol. Together with an id, it fits a line even in
-multi-byte characters."""
+"""Characters of an error's text in the 1.x protocol. Such a text and a message's id fit on one
+line, even if all their characters take several bytes.
+"""
 
 
 # --- words ------------------------------------------------------------------------------------
@@ -105,7 +106,7 @@ def _escaped_line(reason: str, most: int = MAX_REASON) -> bytes:
 
 
 class V1Word(NamedTuple):
-    """How a command's word is read and written."""
+    """The functions that decode and encode one argument of a command."""
 
     read: Callable[[bytes], Any]
     write: Callable[[Any], bytes]
@@ -119,7 +120,7 @@ _MESSAGES: Final = V1Word(bytes, _json)
 
 
 class V1CommandRule(NamedTuple):
-    """The syntax of a command: its words, the reply if any is missing, and its maximum length."""
+    """A command's syntax: its arguments, the reply if one is missing, and its maximum length."""
 
     command: type[Command]
     words: tuple[V1Word, ...]

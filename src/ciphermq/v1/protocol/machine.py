@@ -1,7 +1,7 @@
-"""The 1.x protocol of one connection as a state machine: bytes in, lines out; lines in, bytes out.
+"""Splits the bytes that a 1.x connection receives into lines, and decodes them.
 
-It uses no socket and no clock. Like `ciphermq.protocol.cmq2.machine.Cmq2Machine`, it has two ways
-to pass received bytes, so the same kind of connection can use either::
+This module uses no socket and no clock. It accepts received bytes in the same two ways as
+`ciphermq.protocol.cmq2.machine.Cmq2Machine`, so that one transport can feed either protocol::
 
     receive_data(data)                            any part of the stream
     get_buffer() → fill it → buffer_updated(n)    as `asyncio.BufferedProtocol` does
@@ -64,13 +64,11 @@ class V1Machine(Generic[Heard]):
         self._receive(bytes(data))
 
     def get_buffer(self) -> memoryview:
-        """Return a non-empty buffer for the next bytes. Call `buffer_updated` after writing
-        to it."""
+        """Return a non-empty buffer for the next bytes. Fill it, then call `buffer_updated`."""
         return self._scratch
 
     def buffer_updated(self, size: int) -> None:
-        """Process the `size` bytes that were written to the start of the buffer
-        from `get_buffer`."""
+        """Process the first `size` bytes of the buffer that `get_buffer` returned."""
         self._receive(bytes(self._scratch[:size]))
 
     def events(self) -> list[Heard]:

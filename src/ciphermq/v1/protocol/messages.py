@@ -1,6 +1,7 @@
-"""The commands and replies of 1.x: UTF-8, one command or reply a line, ``\\n`` at its end.
+"""The commands and replies of 1.x. Each is one line of UTF-8 that ends with ``\\n``.
 
-Words are separated by one space, and the last takes the rest of the line::
+Words are separated by one space, and the last argument takes the rest of the line. Below, each
+command is followed by its possible replies. Q is a queue, X an exchange and B64 a key in base64::
 
     declare_queue Q             Queue declared · Missing queue name
     declare_exchange X          Exchange declared · Missing exchange name
@@ -32,19 +33,19 @@ import msgspec
 
 
 class V1DeclareQueue(msgspec.Struct, frozen=True):
-    """``declare_queue Q``"""
+    """The command ``declare_queue QUEUE``."""
 
     queue: str
 
 
 class V1DeclareExchange(msgspec.Struct, frozen=True):
-    """``declare_exchange X``"""
+    """The command ``declare_exchange EXCHANGE``."""
 
     exchange: str
 
 
 class V1Bind(msgspec.Struct, frozen=True):
-    """``bind Q X KEY``"""
+    """The command ``bind QUEUE EXCHANGE ROUTING_KEY``."""
 
     queue: str
     exchange: str
@@ -52,7 +53,7 @@ class V1Bind(msgspec.Struct, frozen=True):
 
 
 class V1Publish(msgspec.Struct, frozen=True):
-    """``publish X KEY JSON``"""
+    """The command ``publish EXCHANGE ROUTING_KEY JSON``, which publishes one message."""
 
     exchange: str
     routing_key: str
@@ -61,7 +62,7 @@ class V1Publish(msgspec.Struct, frozen=True):
 
 
 class V1PublishBatch(msgspec.Struct, frozen=True):
-    """``publish_batch X KEY [JSON,…]``"""
+    """The command ``publish_batch EXCHANGE ROUTING_KEY [JSON,…]``, for several messages."""
 
     exchange: str
     routing_key: str
@@ -70,41 +71,41 @@ class V1PublishBatch(msgspec.Struct, frozen=True):
 
 
 class V1Consume(msgspec.Struct, frozen=True):
-    """``consume Q``"""
+    """The command ``consume QUEUE``, after which the server pushes the queue's messages."""
 
     queue: str
 
 
 class V1Fetch(msgspec.Struct, frozen=True):
-    """``fetch Q``"""
+    """The command ``fetch QUEUE``, which asks for one message."""
 
     queue: str
 
 
 class V1Ack(msgspec.Struct, frozen=True):
-    """``ack ID``"""
+    """The command ``ack MESSAGE_ID``, with which a receiver acknowledges a message."""
 
     message_id: str
 
 
 class V1Resend(msgspec.Struct, frozen=True):
-    """``resend ID``"""
+    """The command ``resend MESSAGE_ID``: a sender asks to have its message delivered again."""
 
     message_id: str
 
 
 class RegisterKey(msgspec.Struct, frozen=True):
-    """``register_public_key B64``, or ``register_key [CLIENT] B64``"""
+    """The command ``register_public_key BASE64``, or the older ``register_key [CLIENT] BASE64``."""
 
     public_key: str
-    """Base64 as received, unchecked."""
+    """The key in base64, as it was received. It has not been validated."""
     client: str | None = None
     """The client named in the older form of the command, or None. A client can only register its
     own key."""
 
 
 class GetKey(msgspec.Struct, frozen=True):
-    """``get_public_key CLIENT``, or ``get_key CLIENT``"""
+    """The command ``get_public_key CLIENT``, or the older ``get_key CLIENT``."""
 
     client: str
 
@@ -135,19 +136,19 @@ class FixedReply(StrEnum):
 
 
 class StoredReply(msgspec.Struct, frozen=True):
-    """``ACK ID``: the message is durable in its queues."""
+    """The reply ``ACK MESSAGE_ID``: the server has stored the published message durably."""
 
     message_id: str
 
 
 class AcknowledgedReply(msgspec.Struct, frozen=True):
-    """``ACK_CONFIRMED ID``"""
+    """The reply ``ACK_CONFIRMED MESSAGE_ID``: the server has processed a receiver's ack."""
 
     message_id: str
 
 
 class MessageReply(msgspec.Struct, frozen=True):
-    """``Message: ID JSON``, pushed or fetched"""
+    """The line ``Message: MESSAGE_ID JSON``, which delivers a pushed or fetched message."""
 
     message_id: str
     message: bytes
@@ -155,40 +156,41 @@ class MessageReply(msgspec.Struct, frozen=True):
 
 
 class PublicKeyReply(msgspec.Struct, frozen=True):
-    """``Public key: B64``"""
+    """The reply ``Public key: BASE64``, with the key that a client asked for."""
 
     public_key: str
 
 
 class ErrorReply(msgspec.Struct, frozen=True):
-    """``Error: …``, in a batch ``Error: … for message ID``"""
+    """The reply ``Error: …``, or ``Error: … for message ID`` for one message of a batch."""
 
     reason: str
     message_id: str | None = None
-    """The id of the refused message, which only the server sets. In a decoded reply, the id is at
-    the end of `reason` instead."""
+    """The id of the refused message, for the server to encode. When a client decodes the reply,
+    this field stays None, and the id is at the end of `reason`.
+    """
 
 
 class InvalidMessageReply(msgspec.Struct, frozen=True):
-    """``Invalid message format: …``"""
+    """The reply ``Invalid message format: …`` to a ``publish`` that can't be parsed."""
 
     reason: str
 
 
 class InvalidBatchReply(msgspec.Struct, frozen=True):
-    """``Invalid batch format: …``"""
+    """The reply ``Invalid batch format: …`` to a ``publish_batch`` with an invalid array."""
 
     reason: str
 
 
 class UnknownReply(msgspec.Struct, frozen=True):
-    """A line from the server that is no known reply"""
+    """A line from the server that is not a known reply."""
 
     text: str
 
 
 class InvalidCommand(msgspec.Struct, frozen=True):
-    """A line from the client that is no valid command, and the reply to it"""
+    """A line from the client that is not a valid command. `reply` is the error to send back."""
 
     reply: Reply
 

@@ -2,8 +2,9 @@
 
 A 1.x client identifies a message only by its id, so this module maps ids to the deliveries that the
 client holds. The client acks each message once, and never acks a message that it has seen before.
-So its deliveries have no timeout. A redelivery also costs no credit, because unacked redeliveries
-would otherwise use up all the credit in time.
+So its deliveries have no timeout. A consumer's credit is the number of further messages that it may
+be sent, and each ack gives one back. A redelivery costs no credit, because redeliveries that are
+never acked would otherwise use it all up.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class V1Delivery(NamedTuple):
     consumer: int
     """The number of the consumer that got the delivery, or 0 if it was fetched."""
     costs: bool
-    """Whether the delivery used up credit, which its ack must give back."""
+    """Whether the delivery counts against the consumer's limit on unacked messages (its credit)."""
     what: tuple[str, str, int]
     """The queue, sender and publish time, which tell apart messages that have the same id."""
     number: int
@@ -45,7 +46,11 @@ class V1Delivery(NamedTuple):
 
 
 class V1ConsumerHandler:
-    """Tracks one connection's deliveries. For the engine, it is their `EngineSink` and `owner`."""
+    """Delivers messages to one 1.x connection, and tracks them until the client acks them.
+
+    The queue engine uses this object as the `EngineSink` that it delivers to, and as the `owner` of
+    the unacked deliveries.
+    """
 
     def __init__(
         self,
@@ -87,8 +92,8 @@ class V1ConsumerHandler:
     def writable(self) -> bool:
         """Whether the client can take more messages.
 
-        Credit normally limits the unacked messages. But redeliveries cost no credit, so their
-        number is limited here.
+        The engine limits each consumer's unacked messages, but doesn't count redeliveries. So the
+        total, including redeliveries, is limited here.
         """
         if self._count >= limits.MAX_UNACKED_BATCHES and not self._full:
             self._full = True
@@ -107,8 +112,10 @@ class V1ConsumerHandler:
             self._connection.send(message)
 
     def cancelled(self, consumer: int, reason: str, code: str) -> None:
-        """End the connection so that the client reconnects, because 1.x can't report a
-        cancellation."""
+        """Handle a consumer that the broker has cancelled, by ending the client's connection.
+
+        The 1.x protocol can't report a cancellation, but the client reconnects.
+        """
         if self.consumers.pop(consumer, None) is not None:
             self._on_failure(refusal(code, reason))
 
@@ -134,8 +141,8 @@ class V1ConsumerHandler:
         try:
             message_id, text = v1.stored_id(delivery.sealed)
         except BatchError as error:
-            # The message was checked when it arrived, so another version of the broker must have
-            # accepted it.
+            # This broker checks each message when it arrives. So an invalid one must have been
+            # stored by another version of the broker.
             _log.error(
                 "a stored message is not valid", batch_id=delivery.batch_id, reason=str(error)
             )
@@ -152,8 +159,8 @@ class V1ConsumerHandler:
     def _keep(self, message_id: str, delivery: Delivery) -> None:
         """Record a delivery as held by the client.
 
-        A redelivery at the sender's request replaces the message's earlier delivery. Otherwise each
-        request would add a record, without limit.
+        A sender can ask for its message to be delivered again. The new delivery then replaces the
+        record of the earlier one, so that repeated requests can't fill the memory.
         """
         costs = bool(delivery.consumer) and not delivery.redelivered
         what = (delivery.queue, delivery.sender, delivery.published_ms)
@@ -248,10 +255,11 @@ class V1ConsumerHandler:
         self._skipped.confirmed(self._pushed)
 
     def _redeliver_next(self, above: int, most: int) -> int | None:
-        """Redeliver the first unacked push numbered after `above` and up to `most`.
+        """Redeliver the oldest unacked pushed message whose sequence number is in a range.
 
-        Return its number, or None if there is none. `V1SkippedMessages` explains why this is
-        needed.
+        The range excludes `above` and includes `most`. Return the message's number, or None if
+        there is no such message. This is for 1.4.0 receivers, which discard some messages unread:
+        see `V1SkippedMessages`.
         """
         pushed = (kept for mine in self._held.values() for kept in mine if kept.consumer)
         kept = min(

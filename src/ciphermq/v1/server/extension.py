@@ -24,9 +24,10 @@ class V1Protocol:
         V1Session(context, V1Connection(connection), client)
 
     def header(self, context: ServerContext, client: str, message: Sealed) -> Header:
-        """Build the header from the exchange and routing key that the message itself names.
+        """Build the batch header for a 1.x message that a ``cmq/2`` client has published.
 
-        A message that names neither goes to the queue named after its receiver.
+        The exchange and the routing key come from the message's JSON. A message that names neither
+        goes to the queue named after its receiver.
         """
         try:
             parsed = v1.parse(message)

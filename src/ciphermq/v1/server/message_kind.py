@@ -1,4 +1,4 @@
-"""How the broker treats messages of CipherMQ 1.x, and the consumers that take nothing else."""
+"""Defines how the broker treats messages of CipherMQ 1.x and their consumers."""
 
 from __future__ import annotations
 
@@ -36,8 +36,11 @@ class V1MessageIndex:
             self._batches.pop(batch.id, None)
 
     def find(self, sender: str, batch_id: int) -> StoredBatch:
-        """Return the sender's latest message with this id. Raises `AccessRefused` if only other
-        senders have one, and `NotFound` if there is none."""
+        """Return the sender's latest message with this id.
+
+        Raises `AccessRefused` if only other senders have such a message, and `NotFound` if nobody
+        has.
+        """
         known = self._all(batch_id)
         if not known:
             raise NotFound("no message with this id waits in any queue")
@@ -53,11 +56,12 @@ class V1MessageIndex:
 
 V1_MESSAGES: Final[MessageKind] = MessageKind(
     protocol="CipherMQ 1.x",
-    # A 1.x client never acks a message that it has seen before. So a timeout would redeliver it
-    # for ever, and redeliveries would in time use up all the client's credit.
+    # A 1.x client never acks a message that it has seen before. So an ack timeout would redeliver
+    # such a message for ever. And if redeliveries counted against the client's limit on unacked
+    # messages, they would in time use it up.
     has_ack_timeout=False,
     redelivery_takes_credit=False,
-    # A 1.x receiver waits for the answer to each ack.
+    # A 1.x receiver waits for the answer to each ack, so don't delay acks to batch them.
     acks_linger=False,
     new_index=V1MessageIndex,
 )

@@ -64,13 +64,13 @@ from ciphermq.v1.server.publishing import note_message
 _SOFTWARE = "CipherMQ 1.x"
 _COMMANDS = "its commands"
 _SLICE = 100
-"""Messages of a batch that are published before yielding to other sessions."""
+"""How many messages of a ``publish_batch`` are published before yielding to the event loop."""
 
 _log = get_logger("server")
 
 
 class PendingReply:
-    """The reply to one command: outstanding, or waiting behind earlier replies."""
+    """The place of one command's reply in a `ReplyQueue`. `replies` is None until it is known."""
 
     __slots__ = ("first", "replies")
 
@@ -82,7 +82,7 @@ class PendingReply:
 
 
 class ReplyQueue:
-    """The outstanding replies of one connection."""
+    """Sends one connection's replies in the order of their commands, whichever finishes first."""
 
     def __init__(self, send: Callable[[Reply], None], on_fewer: Callable[[], None]) -> None:
         """Send replies with `send`, and call `on_fewer` whenever the queue has become shorter."""
@@ -172,8 +172,11 @@ class V1Session:
             self._read_pause.hold(_COMMANDS)
 
     def _start_commands(self) -> None:
-        """Start waiting commands, until one must finish first or too many replies
-        are outstanding."""
+        """Start the queued commands in order.
+
+        This stops at a command that must finish before the next may begin, or when too many replies
+        are outstanding.
+        """
         if self._starting:  # a reply sent from the loop below has re-entered this method
             return
         self._starting = True
@@ -207,8 +210,8 @@ class V1Session:
             replies = await self._do_command(command, pending)
         except Exception as error:  # noqa: BLE001  (the client waits for a reply in any case)
             replies = (self._failed(error),)
-        # Send the reply here, not in the task's done callback. That runs later, and a pushed
-        # message could overtake the reply.
+        # Send the reply here, not in the task's done callback. The callback runs later, and a
+        # pushed message could overtake the reply.
         self._replies.settle(pending, *replies)
 
     def _on_command_done(self, task: asyncio.Task[None]) -> None:
@@ -269,7 +272,7 @@ class V1Session:
     # --- topology and keys ------------------------------------------------------------------
 
     async def _recorded(self, handler: RequestHandler, frame: frames.Request) -> None:
-        """Run a request of `cmq/2`, and record the change in the audit trail."""
+        """Run a 1.x declare or bind as the equivalent `cmq/2` request, and audit any change."""
         old = already_there(self._context, frame)
         await handler(self._context, self.client, frame)
         if not old:
@@ -308,8 +311,8 @@ class V1Session:
         try:
             before = await v1_catalog(context.catalog).get_v1_key(client)
         except CatalogError as error:
-            # The former key was stored with another `aes_key`. Its owner is registering again, so
-            # replace it.
+            # The client's former key can't be read, probably because it was stored with another
+            # `aes_key`. The client is registering a key again, so replace the former one.
             _log.warning("the former 1.x key is replaced", client=client, reason=str(error))
             before = None
         if before != key:
@@ -407,7 +410,8 @@ class V1Session:
         for number, each in enumerate(messages, 1):
             try:
                 self._publish(exchange, key, each, self._replies.open(), number)
-            except Exception as error:  # noqa: BLE001  (an error line would refuse the whole batch)
+            except Exception as error:  # noqa: BLE001  (handled by closing the connection)
+                # Don't send an error line: the client would take it to refuse the whole batch.
                 self._fail(error)
                 break
             if number % _SLICE == 0:
@@ -437,7 +441,8 @@ class V1Session:
     async def _resend(self, message_id: str) -> Reply:
         """Deliver an unacked message again, at its sender's request."""
         batch_id = v1_format.internal_id(message_id)
-        # The engine only searches the client's own messages.
+        # The access check needs the message's owner. We can name the client itself, because
+        # `requeue` below only redelivers a message that this client has sent.
         own = Resource(ResourceKind.BATCH, message_id, self.client)
         self._context.access.require(self.client, Action.RESEND, own)
         try:
@@ -456,9 +461,10 @@ class V1Session:
     async def _explain_no_resend(
         self, message_id: str, waits: Reply = FixedReply.MESSAGE_NOT_FOUND
     ) -> Reply:
-        """Return the reply to a resend of a message that this server doesn't have.
+        """Choose the reply to a ``resend`` command that this server could not carry out itself.
 
-        `waits` is the reply to use if the catalog shows the message as unacknowledged.
+        The reply depends on what the catalog has recorded about the message. `waits` is the reply
+        to use if the message is recorded as not yet acknowledged.
         """
         row = await v1_catalog(self._context.catalog).trace_message(message_id)
         if row is None:

@@ -20,14 +20,15 @@ from collections.abc import Callable
 from typing import Final
 
 SILENCE: Final = 2.0
-"""Seconds without an ack after which a receiver may have discarded messages."""
+"""Seconds without an ack after which the broker suspects that a receiver has discarded messages."""
 PROMPT: Final = 1.0
 """Seconds within which a 1.4.0 receiver acks a redelivered message. It needs only milliseconds."""
 
 
 class V1SkippedMessages:
-    """Finds the messages that a 1.4.0 receiver has discarded on one connection.
+    """Detects a receiver of version 1.4.0 on one connection, and redelivers what it discards.
 
+    While such a receiver waits for the confirmation of an ack, it discards all pushed messages.
     Messages are numbered in the order in which they were pushed.
     """
 
@@ -39,25 +40,30 @@ class V1SkippedMessages:
         """
         self._next_after = next_after
         self._reads_all = False
-        """Whether the receiver has proved that it reads all messages. Once true, this stays true.
+        """Whether the receiver is known not to discard messages. Once true, this stays true.
         """
         self._discards = False
-        """Whether the receiver is assumed to discard messages, until it proves otherwise."""
+        """Whether the receiver behaves like version 1.4.0, which discards the messages that arrive
+        while it waits for an ack's confirmation.
+        """
         self._read = 0
         """The number of the last message that the client has acked, or that was redelivered."""
         self._at_risk = 0
         """The number of the last message pushed before the latest confirmation. The receiver may
         have discarded the messages up to this one."""
         self._awaits_confirmation = False
-        """Whether a confirmation is outstanding."""
+        """Whether the receiver has sent an ack that the broker has not confirmed yet."""
         self._redelivered_at: float | None = None
         """When the latest redelivery was made, or None if an ack has come since."""
         self._acked_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def acked(self, number: int | None) -> None:
-        """Record an ack of the message `number`, which is None if the client doesn't hold the
-        message."""
+        """Record an ack, and infer from it whether the receiver discards messages.
+
+        `number` is the acked message's sequence number, or None if the client doesn't hold the
+        message.
+        """
         if self._reads_all:
             return
         now = asyncio.get_running_loop().time()
@@ -102,8 +108,9 @@ class V1SkippedMessages:
         elif self._redelivered_at is not None and not self._discards:
             self._reads_all = True
         else:
-            # A message that the receiver can't decrypt is never acked. Move on, so that it doesn't
-            # hold up the others.
+            # The receiver is silent, so redeliver the next message. Do that even if the previous
+            # redelivery got no ack: the receiver never acks a message that it can't decrypt, and
+            # that message must not hold up the others.
             self._redeliver_next()
 
     def _redeliver_next(self) -> None:
