@@ -9,7 +9,7 @@
             await client.send_multipart([b"a", b"request"])
             answer = await client.recv_multipart()
 
-The classes have the names of the blocking ones. `send`, `send_multipart`, `recv` and
+The classes have the same names as the blocking sockets. `send`, `send_multipart`, `recv` and
 `recv_multipart` are coroutines without a `timeout`: use `asyncio.timeout` or cancel them. The
 coroutine `drain` replaces `flush`. `bind`, `connect`, `renew`, `end` and `close` are plain methods.
 Contexts, `Peer`, `Timeouts` and `SessionLimits` are those of `ciphermq.zmq`. Make a socket in a

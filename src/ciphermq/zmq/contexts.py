@@ -1,7 +1,7 @@
-"""TLS contexts for ZeroMQ: those of `transport.tls`, with the protocol's name (ALPN).
+"""Makes the TLS contexts for ZeroMQ: those of `transport.tls`, plus our ALPN protocol name.
 
-A faulty certificate would be reported only by the *other* side, and in few words. So this module
-logs the faults that it can see, to the logger ``ciphermq.zmq``.
+If our own certificate is faulty, TLS reports that only on the *other* side, and with little detail.
+So this module logs the faults that it can see, to the logger ``ciphermq.zmq``.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ def server_context(
         authority: The certificate of the CA whose clients may connect.
         revocations: The CA's CRL. Without it no client is refused as revoked, and once it has
             expired all are refused. A newer CRL in the same file is loaded automatically.
-        passphrase: Decrypts the key, or the `key.pass` beside it.
+        passphrase: Decrypts the key, or the file `key.pass` beside it, which holds the key's
+            password.
         anonymous: Also admit clients without a certificate.
         tls_1_2: Allow TLS 1.2 besides TLS 1.3.
 
@@ -94,8 +95,8 @@ def client_context(
     """Make the TLS context of a `TlsDealer` or `TlsReq`, from an identity or from PEM files.
 
     The context verifies the server's CA and name, and with a CRL that the server is not revoked. A
-    warning is logged for what has expired or soon will. An identity's passphrase takes about half a
-    second to check, so in an event loop call this in a thread.
+    warning is logged for a certificate or CRL that has expired or soon will. An identity's
+    passphrase takes about half a second to check, so in an event loop call this in a thread.
 
     Args:
         identity: An `Identity`, its directory or its name. It brings its own certificate, key, CA
@@ -145,7 +146,8 @@ def client_context(
 def _of_identity(
     identity: Identity | PathLike, passphrase: str | None, *, tls_1_2: bool
 ) -> ssl.SSLContext:
-    # Imported late: programs with their own files don't need the queue's client.
+    # These are imported here, because a program that uses its own PEM files doesn't need the
+    # message queue's client.
     from ciphermq.client.environment import load_identity
     from ciphermq.client.identity.directory import POSTDATED_CRL
     from ciphermq.client.identity.identity import Identity
@@ -194,7 +196,7 @@ def _password(key: Path, passphrase: str | None) -> str | None:
 
 
 def _warn_of_certificate(path: Path, usage: x509.ObjectIdentifier, whose: str) -> None:
-    # OpenSSL has accepted the certificate, so don't fail if this library can't parse it.
+    # OpenSSL has accepted the certificate, so don't fail if `cryptography` can't parse it.
     with suppress(*names.UNREADABLE):
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
         _warn(dates.certificate_warning(certificate, f"the certificate in {path}", clock.now_ms()))

@@ -1,9 +1,9 @@
 """TLS contexts that load newer CRLs automatically.
 
 A service over ZeroMQ may wait for requests for weeks. If its CRL expires meanwhile, no client can
-connect, so the reload can't depend on requests. So the context checks the file every few seconds
-while a service uses it, and when a session begins. It ignores CRLs that none of its CAs has signed,
-and `crl_merge` decides which of the others to use.
+connect, so the reload can't depend on requests. Instead, the context checks the CRL file every few
+seconds while a service uses it, and when a session begins. It ignores CRLs that none of its CAs has
+signed, and `crl_merge` decides which of the others to use.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ class CrlReloadingContext(ssl.SSLContext):
     _path: Path
     _aside_path: Path | None
     _in_files: dict[Path, tuple[tuple[int, int, int], list[RevocationList]]]
-    """For each file, its modification time, inode and size when it was last read, and its CRLs."""
+    """For each CRL file, its modification time, inode and size when it was last read, and the CRLs
+    that were found in it.
+    """
     _authorities: Sequence[x509.Certificate]
     _crls: tuple[RevocationList, ...]
     _loaded: set[bytes]
@@ -43,8 +45,10 @@ class CrlReloadingContext(ssl.SSLContext):
     _next_warning: float
 
     def follow(self, path: Path, authority: Path, set_aside: Path | None = None) -> None:
-        """Start watching `path` for newer CRLs of the CAs in the file `authority`. The caller has
-        already read both files, and logged any warnings.
+        """Start watching `path` for newer CRLs of the CAs in the file `authority`.
+
+        The caller has already read both files, and logged any warnings. `set_aside` is a further
+        file, in which an identity keeps CRLs that are dated in the future.
         """
         self._path = path
         self._authorities = x509.load_pem_x509_certificates(authority.read_bytes())
@@ -62,7 +66,7 @@ class CrlReloadingContext(ssl.SSLContext):
     def look_if_due(self) -> None:
         """Check the file for new CRLs if the polling interval has passed.
 
-        Sockets call this very often (see `ClientNames`).
+        A router calls this several times a second.
         """
         if time.monotonic() >= self._next_look:
             self.look()
@@ -87,7 +91,7 @@ class CrlReloadingContext(ssl.SSLContext):
             self._warn()
 
     def crls(self) -> tuple[RevocationList, ...]:
-        """Return the CRLs in use, merged with the postdated ones that an identity keeps apart."""
+        """Return the CRLs in use, which may come from either of the two watched files."""
         return self._crls
 
     def _read(self, path: Path) -> list[RevocationList]:
@@ -117,8 +121,9 @@ class CrlReloadingContext(ssl.SSLContext):
         """Load the CRLs in use that OpenSSL doesn't have yet."""
         in_use = {crl.der for crl in self._crls}
         if fresh := in_use - self._loaded:
-            # Load a copy with only the CRLs, because OpenSSL would trust any certificate in the
-            # original file. The old CRL can stay loaded: OpenSSL uses the newer of two valid CRLs.
+            # OpenSSL would trust any certificate in a file that it loads, so load a temporary file
+            # with only the CRLs. The old CRL can stay loaded, because OpenSSL uses the newer of two
+            # valid CRLs.
             with tempfile.NamedTemporaryFile() as copy:
                 copy.write(b"".join(pem.block("X509 CRL", der) for der in fresh))
                 copy.flush()
@@ -142,7 +147,8 @@ def follow_crls(
 ) -> None:
     """Make `context`, which has already read the CRLs in `path`, load newer ones from that file.
 
-    `set_aside` is the file in which an identity keeps postdated CRLs. It need not exist yet.
+    `set_aside` is the file in which an identity keeps CRLs that are dated in the future. It need
+    not exist yet.
     """
     context.__class__ = CrlReloadingContext
     assert isinstance(context, CrlReloadingContext)  # noqa: S101 - for the type checker

@@ -1,6 +1,6 @@
-"""TLS over ZeroMQ, as state machines without sockets: ZeroMQ messages in and out.
+"""TLS over ZeroMQ, as state machines that take and return ZeroMQ messages and use no sockets.
 
-`packet` encodes the header of a ZeroMQ message. `session` is one TLS session in such messages.
-`blocks` encodes messages of several parts inside TLS. `endpoint` joins a session and its
-messages. `dealer` is the client's side, `router` the server's.
+`packet` encodes the header of a ZeroMQ message. `session` carries one TLS session in such messages.
+`blocks` encodes the application's multipart messages inside TLS. `endpoint` sends and receives
+those messages over a session. `dealer` is the client's side, and `router` is the server's.
 """

@@ -68,13 +68,13 @@ _DECODER: Final[msgspec.msgpack.Decoder[list[Parts]]] = msgspec.msgpack.Decoder(
 )
 
 LARGE_FROM: Final = 32 * KIB
-"""A message of this size or more is encoded alone, as a LARGE block, because copying it would cost
-more than a TLS record of its own.
+"""A message of this size or more is encoded alone, as a LARGE block. Copying it into a block with
+other messages would cost more than giving it a TLS record of its own.
 """
 
 
 def small(messages: Sequence[Sequence[Buffer]]) -> Buffer:
-    """Encode small messages as one SMALL block."""
+    """Encode several small messages together, as one block of the type SMALL."""
     block = bytearray(_BLOCK.size)
     _ENCODER.encode_into(messages, block, _BLOCK.size)
     _BLOCK.pack_into(block, 0, len(block) - _BLOCK.size, SMALL)
@@ -82,7 +82,7 @@ def small(messages: Sequence[Sequence[Buffer]]) -> Buffer:
 
 
 def large(parts: Sequence[Buffer]) -> Iterator[Buffer]:
-    """Yield the LARGE block of one message, in chunks of one TLS write each."""
+    """Encode one large message as a LARGE block, and yield a piece for each TLS write."""
     index = index_of(parts)
     yield _BLOCK.pack(len(index) + sum(map(len, parts)), LARGE) + index
     yield from chunks_of(parts)
@@ -97,20 +97,23 @@ class Replaced(NamedTuple):
 
 
 def replaces(old: Replaced) -> bytes:
-    """Return the REPLACES block, which names the session that this one replaces."""
+    """Return the block with which a client's new session names the session that it replaces."""
     return _BLOCK.pack(_REPLACED.size, REPLACES) + _REPLACED.pack(*old)
 
 
 class PartsReader:
-    """Splits a stream of plaintext into blocks and messages: write into `free_space`, then call
-    `filled`.
+    """Parses the decrypted stream of a TLS session into the application's messages.
 
-    Its methods raise `MalformedFrame`, `UnknownFrame`, or `FrameTooLarge` for a block of more than
-    `most` bytes.
+    The caller writes plaintext into `free_space`, and then calls `filled`. The methods raise
+    `MalformedFrame`, `UnknownFrame`, or `FrameTooLarge` for a block of more than `most` bytes.
     """
 
     def __init__(self, scratch: memoryview, most: int) -> None:
-        """A socket's sessions share the buffer `scratch`, so it keeps no data between calls."""
+        """Create a reader. `most` is the largest allowed block, in bytes.
+
+        All sessions of a socket share the buffer `scratch`, so the reader leaves no data in it
+        between calls.
+        """
         self._scratch = scratch
         self._most = most
         self._block = memoryview(b"")
@@ -118,17 +121,19 @@ class PartsReader:
         self._have = 0
         self._large: LargeReader | None = None
         self.replaced: Replaced | None = None
-        """The old session that the peer's REPLACES block names, until the caller clears it."""
+        """The old session that the peer has asked this session to replace. The caller resets this
+        to None when it has handled that request.
+        """
         self._begun = False
 
     @property
     def mid_block(self) -> bool:
-        """Whether only a part of the current block of messages has arrived."""
+        """Whether a block has begun to arrive, and is not complete yet."""
         return bool(self._size) or self._large is not None
 
     @property
     def announced(self) -> int:
-        """Size in bytes of the large message that is arriving."""
+        """The declared size in bytes of the large message that is arriving, or 0 if none is."""
         return 0 if self._large is None else self._large.size
 
     def free_space(self) -> memoryview:

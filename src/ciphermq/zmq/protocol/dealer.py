@@ -1,10 +1,10 @@
-"""The client's side: one server, and a TLS session that is replaced when needed.
+"""The client's state machine: one TLS session with one server, replaced when needed.
 
 A DEALER's first session begins at `greet`, a REQ's with its first request. When a session fails,
 the application gets one error with the reason, and the next session begins. Before a session's keys
 reach their usage limit, the client opens a new session beside it. The new session names the one
-that it replaces, and takes over between two messages. The server moves its answers over too, and
-closes the old session.
+that it replaces, and takes over between two messages. The server then moves its unsent messages to
+the new session, and closes the old one.
 
 The server limits the sessions of each client. So when the client drops an established session that
 the server may still have, it tells the server. The bare protocol, which sends TLS bytes without our
@@ -45,10 +45,14 @@ this time."""
 
 
 ZMQ_KEEPALIVE: Final = 20.0
-"""Idle time before a side sends a keepalive. The session is lost after three unanswered ones."""
+"""Seconds of silence after which a client sends a keep-alive. After three unanswered keep-alives,
+the session is lost.
+"""
 
 ZMQ_IDLE: Final = 300.0
-"""A server drops a session that sends nothing for this long. Its client makes a new one."""
+"""A server drops a session whose client has sent nothing for this many seconds. The client then
+begins a new session.
+"""
 
 ZMQ_RETIRE: Final = 60.0
 """How long a replaced session can still receive answers."""
@@ -103,8 +107,9 @@ class DealerMachine:
         where: str = "the other end",
         times: Timeouts | None = None,
     ) -> None:
-        """`kind` is DATA for a DEALER, and REQUEST or BARE for a REQ. Raises `UsageError` if
-        `context` is not a client's, or `server_name` is invalid.
+        """Create the state machine. `kind` is DATA for a DEALER, and REQUEST or BARE for a REQ.
+
+        Raises `UsageError` if `context` is not a client's, or `server_name` is invalid.
         """
         check_context(context, server_name)
         self.inbox: deque[Parts] = deque()
@@ -148,19 +153,21 @@ class DealerMachine:
         self._used = False
         """Whether a message has been queued or received."""
         self._holds = False
-        """Whether queued messages must wait for the next session, because the server may have
-        dropped the current one as idle.
+        """Whether queued messages must wait for the new session that is being opened. This is the
+        case if the current session has been idle for so long that the server may have dropped it.
         """
         self._expecting = False
         self._timed_out = False
         self.error: CipherMQError | None = None
         """The error that ended a session, until `raise_error` has raised it."""
         self.lost = 0
-        """Number of unacknowledged messages in the sessions that `error` has ended."""
+        """How many messages were unacknowledged when their session ended with `error`."""
         self.awaits_acks = False
         """Whether a close or a drain is waiting for the server's acknowledgements."""
         self._harmless = False
-        """Whether `error` only reports a session's graceful end, which a close need not raise."""
+        """Whether `error` only says that the server ended the session gracefully. Closing the
+        socket then doesn't raise it.
+        """
         self._alerts: list[list[Buffer]] = []
         self._scratch = memoryview(bytearray(limits.NETWORK_BUFFER))
 
@@ -223,18 +230,18 @@ class DealerMachine:
 
     @property
     def hint(self) -> str:
-        """Text to append to a timeout's message while there is no session."""
+        """Text to append to a timeout's error message. Empty once a session is established."""
         return "" if self.established else ", nor a TLS handshake: is a TlsRouter there?"
 
     @property
     def full(self) -> bool:
-        """Whether `send` should wait."""
+        """Whether so much is queued that the caller should wait before it calls `send` again."""
         return self.waiting.size >= zmq_limits.MAX_ZMQ_WAITING
 
     @property
     def peer_certificate(self) -> bytes:
         """The server's certificate in DER; empty while there is no session."""
-        # Read it once, because the background thread may end the session meanwhile.
+        # Read `_current` only once, because the background thread may end the session meanwhile.
         current = self._current
         return current.session.peer_certificate if current else b""
 
@@ -245,7 +252,7 @@ class DealerMachine:
         return current.session.pump.version if current else ""
 
     def send(self, parts: Sequence[Buffer]) -> int:
-        """Queue a message. Return the queued bytes if it may be time to send them, or else 0.
+        """Queue a message. Return the queue's size if it may be time to send, or else 0.
 
         A REQ must receive its answer before it sends again.
         """
@@ -269,8 +276,10 @@ class DealerMachine:
         self._timed_out = True
 
     def _abandon_request(self) -> None:
-        """Abandon the request, and end the session, so that a late answer can't be mistaken for the
-        next one."""
+        """Stop waiting for the answer to a REQ's request, and end the session.
+
+        Otherwise a late answer could be mistaken for the answer to the next request.
+        """
         if self._expecting and self._current is not None:
             self._reset(self._current, "it has stopped waiting for its answer")
             self._failed = True
@@ -289,8 +298,9 @@ class DealerMachine:
         self._greets = not self._strict
 
     def open(self) -> None:
-        """Begin a session although there is nothing to send, because the application is waiting for
-        a message. Raises `UsageError` if a REQ has sent no request, and so would wait for ever.
+        """Ask for a session although there is nothing to send, so that a message can be received.
+
+        Raises `UsageError` if a REQ has sent no request, and so would wait for ever.
         """
         if self._strict and not (self._expecting or self.inbox or self.error):
             raise UsageError("a REQ socket has to send a request before it receives its answer")
@@ -310,7 +320,7 @@ class DealerMachine:
             raise error
 
     def raise_at_end(self) -> None:
-        """Raise the error that ended the session, if no call has yet. Call this after a close.
+        """After the socket is closed, raise any session error that the application has not seen.
 
         A graceful end by the server is no error in two cases: if the server had acknowledged all
         messages, or if a close or a drain was already waiting for the acknowledgements.
@@ -319,12 +329,15 @@ class DealerMachine:
             self.raise_error()
 
     def take(self) -> None:
-        """Note that the application has consumed all of `inbox`."""
+        """Note that the application has consumed all of `inbox`, so that it can be acknowledged."""
         for endpoint in self._live.values():
             endpoint.session.take()
 
     def request_acks(self) -> None:
-        """Ask the server to acknowledge at once. A REQ can't ask, and waits for its answer."""
+        """Ask the server to acknowledge our messages at once.
+
+        A REQ does nothing here, because its only acknowledgement is the answer to its request.
+        """
         if not self._strict:
             for endpoint in self._live.values():
                 if endpoint.unacknowledged:
@@ -436,8 +449,8 @@ class DealerMachine:
             yield from endpoint.outgoing(more=endpoint is current and self._may_begin)
         following = self._next
         if following is not None and following.session.confirmed and not current.mid_message:
-            # The next session was waiting for a partly sent message, which is now complete. Switch
-            # to it at once.
+            # The replacement session could not take over while a message was only partly sent. That
+            # message is now complete, so switch at once.
             yield from self.outgoing(now)
 
     # --- sessions -----------------------------------------------------------------------------
@@ -450,13 +463,13 @@ class DealerMachine:
     def _may_begin(self) -> bool:
         """Whether the current session may begin a new message.
 
-        It may not if the next session is ready to take over, or if the current one is being
-        replaced because the server may have dropped it as idle.
+        This is false once a replacement session is ready to take over. It is also false while the
+        current session is being replaced because the server may have dropped it as idle.
         """
         return self._next is None or not (self._holds or self._next.session.confirmed)
 
     def _answered_with_nothing(self, body: Sequence[Buffer]) -> bool:
-        """Return whether the answer to a request in the bare protocol is empty.
+        """Return whether a request in the bare (headerless) protocol has got an empty answer.
 
         Real messages are never empty, so this means that the server has no such session.
         """
@@ -466,8 +479,8 @@ class DealerMachine:
         if self._failed:
             self._failed = False
             self.moves += 1
-            # After a failover, forget the replaced sessions, because the next server doesn't know
-            # them.
+            # We are moving to another server. Forget the old sessions that were kept for late
+            # answers, because the next server doesn't know them.
             if self.servers > 1:
                 for retired in list(self._retired):
                     self._forget(self._live[retired])
@@ -514,8 +527,11 @@ class DealerMachine:
         return endpoint.closing_messages()
 
     def _reset(self, endpoint: TlsEndpoint, reason: str) -> None:
-        """Forget a session, and tell the server why. A session that is still in its handshake needs
-        no notice, because it does not count against the client's limit."""
+        """Forget a session, and queue a RESET message that tells the server why.
+
+        A session that is still in its handshake needs no RESET, because the server doesn't count it
+        towards the client's limit on sessions.
+        """
         self._forget(endpoint)
         if endpoint.session.established and not self.bare:
             self._alerts.append(endpoint.session.reset_notice(reason))
@@ -543,8 +559,9 @@ class DealerMachine:
     def _drop_retired(self, endpoint: TlsEndpoint) -> None:
         """Forget a session that was replaced long ago.
 
-        The server should have closed it by now. Since it has not, it may have dropped the session
-        earlier, so report any unacknowledged messages as lost.
+        The server normally closes a session once it is replaced. No such close has arrived, so the
+        server may have dropped the session earlier. Any unacknowledged messages are therefore
+        reported as lost.
         """
         self._reset(endpoint, "another session has replaced it")
         if endpoint.session.untaken:
@@ -556,8 +573,9 @@ class DealerMachine:
     def _ended(
         self, endpoint: TlsEndpoint, error: TransportError, now: float, *, server_knows: bool
     ) -> None:
-        """Handle a session that has failed or ended. `server_knows` means that the server ended
-        it.
+        """Handle a session that has failed or ended.
+
+        `server_knows` means that the server ended the session, and so need not be told.
         """
         mattered = endpoint is self._current
         # The failure of a replaced session is reported too, because it may have lost messages.
@@ -576,8 +594,9 @@ class DealerMachine:
             self._back_off(now, was_good=False)
         if mattered:
             was_good = endpoint.session.established and not isinstance(error, TlsFailed)
-            # Before the application's first call, always back off. Nothing else would slow down a
-            # client that the server keeps refusing.
+            # Reconnect without a delay only if the session had worked and the application has used
+            # the socket. Before the application's first call, nothing else would slow down a client
+            # that the server keeps refusing.
             self._back_off(now, was_good and self._used)
             self._current, self._next = self._next, None
             self._failed = self._current is None
@@ -590,15 +609,13 @@ class DealerMachine:
             self.lost += endpoint.unacknowledged
             unsent = self.waiting.messages or endpoint.mid_message
             # A server may end a session as soon as it has read the last message, without
-            # acknowledging it. A close that is already waiting then only logs a warning about that
-            # message.
+            # acknowledging it. If the application is already closing the socket and waiting for
+            # that acknowledgement, the close raises no error, and only logs a warning.
             in_doubt = endpoint.session.untaken and not (self.awaits_acks and server_knows)
             self._harmless = endpoint.session.error is None and not unsent and not in_doubt
 
     def _note_use(self) -> None:
-        """Note the application's first call, and reset the back-off so that this call need not
-        wait.
-        """
+        """Note the application's first call, and cancel any reconnect delay for that call."""
         if not self._used:
             self._used, self._delay, self._not_before = True, 0.0, 0.0
 
@@ -640,7 +657,8 @@ class DealerMachine:
             self._not_before = now  # try the next server at once
         since = self._trying_from or endpoint.session.began
         if self._strict and now - since > self._times.handshake:
-            # Report the timeout, because the application may want to send another request.
+            # A DEALER just keeps trying. A REQ reports the timeout, because its application may
+            # want to send another request.
             self._trying_from = None
             self.error = WaitTimeout(
                 f"{self._who} did not finish the handshake within {self._times.handshake:g} s"

@@ -1,4 +1,4 @@
-"""A TLS session with messages of several parts, and the queue of messages to send."""
+"""Sends and receives multipart messages over one TLS session, and queues the outgoing ones."""
 
 from __future__ import annotations
 
@@ -63,8 +63,11 @@ class SendQueue:
         return size
 
     def put_first(self, other: SendQueue, unfinished: list[Message]) -> None:
-        """Put the `unfinished` messages and all of `other` before the queue's own. This empties
-        `other`."""
+        """Move messages from a replaced session to the front of this queue.
+
+        First come `unfinished`, which that session had only partly encrypted, and then all messages
+        of its queue `other`, which is emptied.
+        """
         for message in unfinished:
             size = sum(map(len, message))
             self._large |= size >= blocks.LARGE_FROM
@@ -80,7 +83,7 @@ class SendQueue:
         return messages
 
     def chunks(self) -> Iterator[Buffer]:
-        """Remove all messages, and yield their encoded bytes, in chunks of one TLS write each."""
+        """Remove all messages, and yield their encoding in pieces, one for each TLS write."""
         large = self._large
         messages = self.take()
         if not large and len(messages) <= blocks.MAX_BLOCK_MESSAGES:
@@ -98,8 +101,10 @@ TLS adds 22 bytes to every 16 KiB.
 
 
 def check_bare(parts: Sequence[Buffer]) -> None:
-    """Raise `UsageError` for a message that the bare protocol can't carry. TLS can't send an empty
-    message, and each message must fit one frame.
+    """Raise `UsageError` for a message that the bare (headerless) protocol can't carry.
+
+    The message must have one part. That part can't be empty, because TLS would send nothing, and it
+    must fit into one ZeroMQ frame.
     """
     if len(parts) != 1:
         raise UsageError("the bare protocol has no parts: a message is one part")
@@ -120,9 +125,10 @@ def _own(part: Buffer) -> bytes:
 
 
 def _blocks(messages: list[Message]) -> Iterator[tuple[list[Message], Iterator[Buffer]]]:
-    """Group `messages` into blocks, which hold one large message or several small ones.
+    """Split `messages` into groups that are encoded together: one large one, or several small.
 
-    For each block, yield its messages and its encoded bytes, in chunks of one TLS write each.
+    For each group, yield its messages, and an iterator over its encoding in pieces, one for each
+    TLS write.
     """
     run: list[Message] = []
     for message in messages:
@@ -171,13 +177,15 @@ With fewer in flight, the receiver would sit idle until a large message has arri
 
 
 class TlsEndpoint:
-    """Sends and receives messages of several parts over a `TlsSession`. Every error is a
-    `TransportError`, and ends the session.
+    """Sends and receives multipart messages over a `TlsSession`.
+
+    Every error is a `TransportError`, and ends the session.
     """
 
     def __init__(self, session: TlsSession, waiting: SendQueue, scratch: memoryview) -> None:
-        """`waiting` is the queue of messages to send. `scratch` is a shared buffer for
-        plaintext.
+        """Create the endpoint. It sends from the queue `waiting`, and decrypts into `scratch`.
+
+        The other sessions of the socket share the buffer `scratch`.
         """
         self.session = session
         self.waiting = waiting
@@ -188,8 +196,9 @@ class TlsEndpoint:
         self._chunks: deque[Buffer] = deque()
         self._begun: list[Message] = []
         self._sent: deque[tuple[int, int]] = deque()
-        """One pair for each group of application messages that were encrypted together: the
-        sequence number of the ZeroMQ message that carries the group's end, and the group's size.
+        """Tracks which application messages the peer has acknowledged. For each group of messages
+        that were encrypted together, it has a pair: how many ZeroMQ messages the peer must
+        acknowledge to cover the group, and how many application messages the group has.
         """
         self._bare = session.kind is PacketKind.BARE
         client = session.role is Role.CLIENT
@@ -208,7 +217,7 @@ class TlsEndpoint:
 
     @property
     def announced(self) -> int:
-        """Size in bytes of the large message that is arriving."""
+        """The declared size in bytes of the large message that is arriving, or 0 if none is."""
         return self._reader.announced
 
     @property
@@ -299,14 +308,16 @@ class TlsEndpoint:
         return found
 
     def outgoing(self, *, more: bool = True) -> Iterator[list[Buffer]]:
-        """Yield the ZeroMQ messages to send now. If `more` is false, take no new message from
-        `waiting`.
+        """Yield the ZeroMQ messages to send now.
+
+        If `more` is false, only finish the messages that are partly encrypted, and take no new
+        message from the send queue.
         """
         session = self.session
         if session.strict:
             self._encrypt(more=more, size=limits.ZMQ_PACKET)
-            # A request or answer is one ZeroMQ message of any size, but its frames have a size
-            # limit.
+            # With a REQ, a request or an answer must be a single ZeroMQ message, whatever its size.
+            # Only frames have a size limit, so put the TLS bytes into several frames.
             while self._chunks:
                 session.gather()
                 self._encrypt(more=False, size=limits.ZMQ_PACKET)

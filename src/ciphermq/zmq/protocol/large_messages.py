@@ -24,7 +24,9 @@ _COUNT: Final = struct.Struct(">H")
 COUNT_SIZE: Final = _COUNT.size
 
 _ALONE: Final = 32 * KIB
-"""Parts of at least this size get their own buffer. Shorter parts share one."""
+"""When a large message is read, a part of at least this size gets its own buffer. Consecutive
+shorter parts share one buffer.
+"""
 
 
 def index_of(parts: Sequence[Buffer]) -> bytes:
@@ -33,7 +35,7 @@ def index_of(parts: Sequence[Buffer]) -> bytes:
 
 
 def chunks_of(parts: Sequence[Buffer]) -> Iterator[Buffer]:
-    """Yield all parts, in chunks of one TLS write each."""
+    """Yield a message's parts without copying them, cut into pieces that fit one TLS write."""
     for part in parts:
         if len(part) <= limits.ZMQ_CHUNK:
             yield part
@@ -59,8 +61,10 @@ class _LazyBuffer(io.BytesIO):
 
 
 class _MappedBuffer:
-    """A substitute for `_LazyBuffer` on Python 3.12.0 and 3.12.1, whose garbage collector crashes
-    on a `BytesIO` that is in a reference cycle and still has views. `getvalue` returns a copy.
+    """A buffer in anonymous memory, used instead of `_LazyBuffer` on Python 3.12.0 and 3.12.1.
+
+    The garbage collector of those versions crashes on a `BytesIO` that is in a reference cycle and
+    still has views. Here, `getvalue` returns a copy.
     """
 
     __slots__ = ("_memory", "_size")
@@ -138,8 +142,10 @@ class LargeReader:
         return None
 
     def take(self, data: memoryview) -> tuple[list[bytes] | None, int]:
-        """Copy the message's bytes from `data`. Return its parts, or None if it is incomplete, and
-        the number of bytes used.
+        """Copy as much of `data` as belongs to this message.
+
+        Return two values: the message's parts (or None if it is still incomplete), and the number
+        of bytes that were used.
         """
         at = 0
         while True:

@@ -7,15 +7,17 @@ from typing import Final
 from ciphermq._common.limits import KIB, MIB
 
 ZMQ_PACKET: Final = 256 * KIB
-"""Approximate size of a ZeroMQ message. At this size encryption costs much more than ZeroMQ's own
-queues."""
+"""The approximate number of bytes to put into one ZeroMQ message. At this size, ZeroMQ's cost for
+each message is small beside the cost of encrypting it.
+"""
 
 ZMQ_CHUNK: Final = 256 * KIB
 """Maximum size of one TLS write or read. OpenSSL's buffers for the session grow to this size."""
 
 MAX_ZMQ_FRAME: Final = 4 * MIB
-"""A ZeroMQ socket disconnects a peer that sends a larger frame. A long answer to a REQ comes in
-several frames."""
+"""The largest ZeroMQ frame. A socket disconnects a peer that sends a larger frame, so a long answer
+to a REQ is split into several frames.
+"""
 
 MAX_PARTS: Final = 4096
 """Maximum parts of one message."""
@@ -30,13 +32,17 @@ Above this `send` blocks, as ZeroMQ's does at its high-water mark.
 """
 
 ZMQ_COALESCE: Final = 64 * KIB
-"""Bytes of small messages that share a TLS write: four full records."""
+"""Small messages are collected until they have this many bytes, and then share one TLS write. That
+is the size of four full TLS records.
+"""
 
 ZMQ_TAIL_DELAY: Final = 0.001
 """How long a small message waits for others to share its TLS write."""
 
 ZMQ_TAKE: Final = 64
-"""ZeroMQ messages read in one batch, before the application gets their content."""
+"""The most ZeroMQ messages that a socket reads in one go, before the application gets their
+content.
+"""
 
 ZMQ_INBOX: Final = 65_536
 """Received messages that may wait for the application. Above this the socket is not read."""

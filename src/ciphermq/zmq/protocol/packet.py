@@ -44,10 +44,12 @@ class PacketKind(IntEnum):
     """The kind of a ZeroMQ message, as its header states it."""
 
     BARE = 0
-    """TLS bytes without a header; every message needs one answer."""
+    """Only TLS bytes, without our header. The client is a REQ, so each message needs one answer."""
     DATA = 1
     REQUEST = 2
-    """DATA from a REQ socket: needs exactly one answer, whatever its content."""
+    """Like DATA, but in a REQ socket's session. The server must answer each of the client's
+    messages exactly once, even if it has no data to send.
+    """
     ACK = 3
     """Only a header, which acknowledges messages."""
     PING = 4
@@ -90,8 +92,9 @@ More hops than this indicate a loop.
 """
 
 MAX_HOP_SIZE: Final = 255
-"""Maximum size of a frame in a routing envelope. ZeroMQ's routing ids are no longer, and a server
-stores them before the client is authenticated."""
+"""Maximum size of a frame in a routing envelope. ZeroMQ's own routing ids are never longer than
+this. A limit is needed because a server stores the envelope before the client is authenticated.
+"""
 
 
 def parse(frames: Sequence[Buffer]) -> Packet:

@@ -1,9 +1,12 @@
-"""The server's side: many peers, with one session for each routing envelope and token.
+"""The server's state machine, which has a TLS session with each of many clients.
+
+A session is identified by its ZeroMQ routing envelope, and by a random token that the client has
+chosen.
 
 Anyone who can reach the socket can begin sessions, so only a few sessions may be unauthenticated,
-and only for a short time. At that limit, the newest replaces the oldest. A failed session is
-dropped at once and does not affect the others. A message for an unknown session gets one short
-RESET as its answer, so that the client begins a new session.
+and only for a short time. At that limit, a new session displaces the oldest unauthenticated one. A
+failed session is dropped at once and does not affect the others. A message for an unknown session
+gets one short RESET as its answer, so that the client begins a new session.
 """
 
 from __future__ import annotations
@@ -51,8 +54,10 @@ _CLIENT_HELLO = 1
 
 
 MAX_ZMQ_LARGE: Final = 256 * limits.MIB
-"""Total size of one client's incomplete large messages, across its sessions. Their memory is
-allocated up front, so a client that never finishes them could otherwise take any amount."""
+"""The most bytes that one client's partly received large messages may have, across its sessions. A
+buffer for the declared size is allocated at the start, so a client that never finishes its messages
+could otherwise take any amount of memory.
+"""
 
 MAX_ZMQ_SESSIONS: Final = 10_000
 """Maximum sessions of a router. Each has TLS buffers of about 40 kB, or up to 600 kB after large
@@ -104,8 +109,8 @@ class Peer:
         self.error: CipherMQError | None = None
         """Why the peer's session has ended. None while it is connected, or after a graceful end."""
         self._unwanted_answer = False
-        """Whether the peer is a REQ that has stopped waiting for an answer, which the application
-        may still try to send.
+        """Whether the peer is a REQ socket that has stopped waiting for its answer. If the
+        application still sends that answer, it is dropped without an error.
         """
 
     @property
@@ -138,15 +143,18 @@ class _Entry:
         self.speaker = speaker
         self.peer: Peer | None = None
         self.announced = 0
-        """Size in bytes of the large message that is arriving."""
+        """The declared size of the large message that is arriving, as counted towards the client's
+        limit.
+        """
 
 
 OnEnd = Callable[[Peer | None, CipherMQError | None], None]
 
 
 ZMQ_REQ_IDLE_FACTOR: Final = 12
-"""Factor by which the idle timeout of a REQ session is extended while the server works on the
-answer."""
+"""While a REQ client waits for the server's answer, it can send nothing. Its session's idle timeout
+is then multiplied by this factor.
+"""
 
 
 class RouterMachine:
@@ -162,11 +170,14 @@ class RouterMachine:
         times: Timeouts | None = None,
         bounds: SessionLimits | None = None,
     ) -> None:
-        """`identify` returns the client id of a certificate (DER), or raises; `bare` admits clients
-        that send TLS bytes without our header. `on_end` is called for every session that ends
-        without being replaced, with its peer and the error, or None after a graceful end. It must
-        return at once, raise nothing, and not call the router, which is busy. Raises `UsageError`
-        if `context` is not a server's.
+        """Create the state machine. Raises `UsageError` if `context` is not a server's.
+
+        `identify` returns the client id in a certificate (DER), or raises to refuse the client.
+        `bare` admits clients that send TLS bytes without our header.
+
+        `on_end` is called for every session that ends without being replaced. It gets the session's
+        peer, and the error or None after a graceful end. It must return at once, raise nothing, and
+        not call the router.
         """
         check_context(context)
         self.inbox: deque[tuple[Peer, Parts]] = deque()
@@ -230,11 +241,11 @@ class RouterMachine:
 
     @property
     def stuck(self) -> bool:
-        """Whether a message did not fit into the socket's queue: see `put_back`."""
+        """Whether an encrypted message waits because ZeroMQ's send queue was full."""
         return any(entry.speaker.stuck for entry in self._dirty)
 
     def send(self, peer: Peer, parts: Sequence[Buffer]) -> int:
-        """Queue a message. Return the queued bytes if it may be time to send them, or else 0.
+        """Queue a message. Return the queue's size if it may be time to send, or else 0.
 
         Raises `ConnectionLost` if the peer's session has ended. There is one exception: if a REQ
         client has stopped waiting for its answer, that answer is dropped without an error.
@@ -263,8 +274,10 @@ class RouterMachine:
         self._context = context
 
     def end(self, peer: Peer, reason: str) -> None:
-        """End `peer`'s session gracefully, with `reason` for `on_end` and `peer.error`. Queued
-        messages are not sent. Does nothing when the peer has ended already."""
+        """End `peer`'s session gracefully, unless it has ended. Queued messages are not sent.
+
+        `reason` becomes the text of the error that `on_end` gets and `peer.error` holds.
+        """
         entry = peer.entry
         if entry is None:
             return
@@ -272,7 +285,7 @@ class RouterMachine:
         self._leave(entry, ConnectionLost(reason), on_purpose=True)
 
     def take(self) -> None:
-        """Note that the application has consumed all of `inbox`."""
+        """Note that the application has consumed all of `inbox`, so that it can be acknowledged."""
         for entry in self._untaken:
             session = entry.speaker.session
             session.take()
@@ -288,8 +301,9 @@ class RouterMachine:
                 self._dirty[entry] = None
 
     def close(self) -> Iterator[list[Buffer]]:
-        """End all sessions, and yield the messages that tell the clients. A REQ gets no such
-        message.
+        """End all sessions, and yield the messages that tell the clients.
+
+        A REQ client is not told, because it can receive only answers to its requests.
         """
         if not self.inbox:
             self.take()
@@ -339,7 +353,8 @@ class RouterMachine:
             raise session.reset(packet.body)
         found = speaker.receive(packet.head, packet.body, now)
         if session.strict and found and (len(found) > 1 or session.owes > 1):
-            # The application would answer each message, but a REQ can receive only one answer.
+            # This client has sent a second request before it got the first answer. The application
+            # would answer both, but a REQ socket can receive only one answer.
             raise session.fail(
                 ConnectionLost(f"the client at {session.where} is a REQ, and did not wait")
             )
@@ -491,15 +506,16 @@ class RouterMachine:
         self._handshakes.pop(entry.key, None)
         entry.peer = Peer(client, certificate, entry.key[0])
         entry.peer.entry = entry
-        # A client that is replacing a session waits for a message that confirms the new one.
+        # If this session is to replace an older one, the client waits for a message that shows that
+        # we have accepted it. So send an ACK.
         if not session.strict:
             session.greet()
 
     def _end_former_req_session(self, envelope: Envelope, client: str) -> None:
         """End the session that a REQ socket had before its new one.
 
-        A REQ has one session at a time, and normally ends the former one itself. But that message
-        can be lost, and clients up to 2.0.0b5 don't send it.
+        A REQ has one session at a time, and normally sends a message that ends its former session.
+        But that message can be lost, and clients up to 2.0.0b5 don't send it.
         """
         former = self._req_sessions.get((envelope, client))
         if former is not None:
@@ -513,7 +529,10 @@ class RouterMachine:
             entry.peer._unwanted_answer = True
 
     def _count_large(self, entry: _Entry, client: str | None, size: int) -> None:
-        """Count the memory for the large message that is arriving."""
+        """Count the `size` of the large message that is arriving towards its client's limit.
+
+        Raises `ResourceLimit` if the client's partly received messages are then too large.
+        """
         self._large[client] += size - entry.announced
         entry.announced = size
         if not self._large[client]:
@@ -526,8 +545,10 @@ class RouterMachine:
             )
 
     def _may_replace(self, client: str, envelope: Envelope) -> bool:
-        """Return whether `client` has a session on this route, which its new session may be about
-        to replace.
+        """Return whether `client` already has a session with this routing envelope.
+
+        If so, its new session may be about to replace that session, and so may exceed the client's
+        limit on sessions by one.
         """
         return any(
             key[0] == envelope and entry.peer is not None and entry.peer.client == client
@@ -555,8 +576,9 @@ class RouterMachine:
         peer = entry.peer = old.peer
         entry.speaker.waiting.put_first(old.speaker.waiting, old.speaker.unfinished())
         peer.entry = entry
-        # The application keeps the old session's `Peer`. It never saw the new session's `Peer`, so
-        # let that object end with the old session.
+        # Swap the two sessions' `Peer` objects. The application goes on using the `Peer` that it
+        # knows, now with the new session. It never saw the other `Peer`, which ends with the old
+        # session.
         old.peer, new.entry = new, None
         # The last messages of the old session go before those of the new one.
         entry.speaker.stuck[:0] = old.speaker.closing_messages()

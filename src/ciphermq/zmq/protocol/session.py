@@ -1,9 +1,9 @@
-"""One TLS session in ZeroMQ messages.
+"""Carries one TLS session in ZeroMQ messages, with sequence numbers and flow control.
 
 ZeroMQ keeps the order of messages on a path, but silently drops some: when a socket's queue is
-full, a device fails, or a connection breaks. TLS tolerates no gap. So messages are numbered: a
-duplicate is dropped, and a missing one ends the session with an error. Messages without data say
-how many were sent, so that a missing last message is noticed too.
+full, a proxy on the way fails, or a connection breaks. TLS tolerates no gap. So messages are
+numbered: a duplicate is dropped, and a missing one ends the session with an error. Messages without
+data say how many were sent, so that a missing last message is noticed too.
 
 A window keeps the queues on the way from filling up: each side may have only so many messages and
 bytes in flight until the other acknowledges them. The acknowledgement is in the header of every
@@ -40,8 +40,11 @@ _REASON: Final = 200
 
 
 def check_context(context: ssl.SSLContext, server_name: str | None = None) -> None:
-    """Raise `UsageError` if no session can begin with this context and server name. Called early,
-    because an error in an event loop would not reach the application."""
+    """Raise `UsageError` if no TLS session can begin with this context and server name.
+
+    Sockets call this when they are given a context. If the error came only when a session begins,
+    in the background, it would not reach the application.
+    """
     right = "server_context()" if server_name is None else "client_context() and a server_name"
     if not hasattr(context, "wrap_bio"):  # such as the `zmq.Context` that pyzmq's sockets take
         given = f"{type(context).__module__}.{type(context).__name__}"
@@ -79,8 +82,11 @@ class TlsSession:
         before: Sequence[bytes] = (DELIMITER,),
         now: float,
     ) -> None:
-        """`kind` is the kind of its data messages: DATA, REQUEST or BARE. `where` names the peer in
-        errors. `before` holds the frames that precede the header of all its messages."""
+        """Create the session. `kind` is the kind of its data messages: DATA, REQUEST or BARE.
+
+        `where` names the peer in errors. `before` holds the ZeroMQ frames that precede the header
+        in each message: the routing envelope, if any, and the empty delimiter.
+        """
         self.pump = pump
         self.kind = kind
         self.strict = kind is not PacketKind.DATA
@@ -145,8 +151,10 @@ class TlsSession:
 
     @property
     def owes(self) -> int:
-        """Number of answers that the peer, a REQ socket, is waiting for. A real REQ waits for at
-        most one."""
+        """How many of the peer's messages this server has yet to answer, if the peer is a REQ.
+
+        A real REQ socket waits for at most one answer.
+        """
         return self._owed
 
     @property
@@ -157,10 +165,11 @@ class TlsSession:
     # --- incoming -----------------------------------------------------------------------------
 
     def accept(self, head: PacketHeader, size: int, now: float) -> bool:
-        """Process the header of a message with `size` TLS bytes, and return whether those are new.
+        """Process the header of a message that has `size` TLS bytes.
 
-        Raises `ConnectionLost` when an earlier message is missing, or when the message exceeds the
-        flow-control window.
+        Return True if the message has data to decrypt, and False if it is a duplicate or only a
+        control message. Raises `ConnectionLost` when an earlier message is missing, or when the
+        message exceeds the flow-control window.
         """
         self.heard = now
         self.confirmed = self.established
@@ -204,7 +213,7 @@ class TlsSession:
             self._in_flight -= self._sizes.popleft()
 
     def feed(self, data: Buffer) -> None:
-        """Process TLS bytes of the last accepted message. An empty answer has none."""
+        """Pass TLS the bytes of the message that `accept` has just accepted, if it has any."""
         if len(data):
             self.pump.receive(data)
 
@@ -221,7 +230,7 @@ class TlsSession:
         return done
 
     def fill(self, buffer: memoryview) -> int:
-        """Decrypt into `buffer`, as much as there is and fits."""
+        """Decrypt as much received data as fits into `buffer`, and return its size."""
         try:
             return self.pump.fill(buffer)
         except ssl.SSLError as error:
@@ -229,7 +238,7 @@ class TlsSession:
             raise self.fail(tls_errors.explain(error, self.role.peer, self.where)) from error
 
     def take(self) -> None:
-        """Mark all messages received so far as processed."""
+        """Mark all messages received so far as processed, so that they can be acknowledged."""
         self._processed = self._in
         self._unreported_bytes += self._fresh
         self._fresh = 0
@@ -280,10 +289,10 @@ class TlsSession:
             self._chunks.append(data)
 
     def message(self) -> list[Buffer] | None:
-        """Return the next message to send, with all data written since the last one, or None if
-        there is nothing to send.
+        """Return the next ZeroMQ message to send, or None if there is nothing to send.
 
-        A server sends to a REQ only when it owes an answer (see `owes` and `answer`).
+        The message has all data that was written since the previous message. A server sends to a
+        REQ client only when that client is waiting for an answer.
         """
         if self.strict and self.role is Role.SERVER and not self._owed:
             return None
@@ -323,9 +332,7 @@ class TlsSession:
         self._answer_ping |= self._processed > self._reported
 
     def alert(self) -> list[Buffer] | None:
-        """Return the message with the TLS alert, or None if there is none or it can't be sent
-        now.
-        """
+        """Return the message with a failed session's TLS alert, or None if none can be sent now."""
         self.gather()
         return self.message() if self._chunks else None
 

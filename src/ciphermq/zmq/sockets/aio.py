@@ -47,8 +47,9 @@ from ciphermq.zmq.sockets.socket_io import (
 )
 
 _MAX_POSTPONED: Final = 20
-"""Maximum consecutive postponements of the timeout checks, so that neither a flood of messages nor
-a lagging loop postpones them forever."""
+"""The check for silent peers is postponed while messages are unread or the event loop lags. This is
+the most times in a row, so that the check can't be postponed forever.
+"""
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:
@@ -85,10 +86,12 @@ class _LoopSocket:
         """
         self._closed = False
         self._has_waited = False
-        """Whether `drain` or the exit handler has waited for acknowledgements."""
+        """Whether `drain`, or the closing at the program's exit, has waited for acknowledgements.
+        If not, a warning about unacknowledged messages advises calling `drain`.
+        """
         self._close_finished: threading.Event | None = None
-        """Set when the loop's thread has closed the socket at exit. None until the exit handler
-        asks for that.
+        """An event that is set once the loop's thread has closed the socket at the program's exit.
+        It is None until the exit handler asks for that close.
         """
         self._fault: zmq.ZMQError | None = None
         self._fault_raised = False
@@ -264,11 +267,11 @@ class _LoopSocket:
     # --- the socket -----------------------------------------------------------------------------
 
     def _may_read(self) -> bool:
-        """Whether to read more messages. Backpressure stops reading while too many wait for the
-        application.
+        """Return whether to read more messages: not while too many wait for the application.
 
-        Messages and acknowledgements share one stream. To get the acknowledgements, a sender that
-        does not receive would have to store any number of messages.
+        This also stops the reading of acknowledgements, which share one stream with the messages.
+        To reach them, a socket whose application never receives would have to store any number of
+        messages.
         """
         return len(self._end.machine.inbox) < zmq_limits.ZMQ_INBOX
 
@@ -278,7 +281,8 @@ class _LoopSocket:
             return
         try:
             if not self._may_read():
-                # Checking the events resets the descriptor, which would otherwise stay readable.
+                # We won't read now, but must still ask ZeroMQ for the socket's events. Otherwise
+                # its descriptor would stay readable, and the event loop would spin.
                 self._more()
                 return
             if self._end.take_in() == zmq_limits.ZMQ_TAKE:
@@ -304,19 +308,20 @@ class _LoopSocket:
             return
         try:
             self._end.push()
-            # Sending may have cleared the descriptor's edge-triggered signal for a new message.
+            # ZeroMQ's descriptor is edge-triggered, and sending may have consumed the signal for an
+            # incoming message. So check for input now.
             if self._more():
                 self._look_soon()
         except zmq.ZMQError as fault:
             self._break(fault)
 
     def _push_on(self) -> None:
-        """Send the queued messages."""
+        """Send the queued messages, and note whether some of them could not be sent yet."""
         self._push()
         self._behind = self._end.pending()
 
     async def _catch_up(self) -> None:
-        """Yield to the loop, so that it reads incoming messages and runs other tasks."""
+        """If the last write left messages unsent, let the event loop read the socket first."""
         self._check_open()
         if self._behind:
             self._behind = False
@@ -357,8 +362,9 @@ class _LoopSocket:
 
     def _tick_again(self) -> None:
         self._tick_due = self._loop.time() + zmq_limits.ZMQ_TICK
-        # Keep only a weak reference to the timer. A reference cycle would keep the socket open
-        # after its loop has ended, which would block `Context.term`.
+        # The timer refers to this socket, so keep only a weak reference to the timer. A reference
+        # cycle would keep the socket open after its loop has ended, which would block
+        # `Context.term`.
         self._ticker = weakref.ref(self._loop.call_at(self._tick_due, self._tick))
 
     # --- waiting --------------------------------------------------------------------------------
@@ -555,9 +561,8 @@ class TlsDealer(DealerSessions, _LoopSocket):
 
     def _raise_unreported(self) -> None:
         super()._raise_unreported()
-        # Don't raise an error that the application's last call has raised. The last messages may
-        # have been retried in a new session, and failed for the reason that the application has
-        # already seen.
+        # Don't raise the same error twice. After the application's last call raised it, the queued
+        # messages may have been retried in a new session, which then failed for the same reason.
         if str(self._machine.error) != self._last_raised:
             self._machine.raise_at_end()
 

@@ -1,6 +1,8 @@
-"""Closes the sockets that the application does not close: when they are garbage-collected, when
-their context is destroyed, or when the program ends. Like `close`, this waits for the peer's
-acknowledgements, and logs how many are missing.
+"""Closes the sockets that the application has left open.
+
+That happens when they are garbage-collected, when their context is destroyed, or when the program
+ends. Like `close`, this module waits for the peer's acknowledgements, and logs how many are
+missing.
 
 One thread, which runs only while there is work, serves all collected sockets.
 """
@@ -39,9 +41,10 @@ to finish that close.
 """
 
 _LAST: Final = -1000
-"""The priority of the finaliser that closes sockets in a child of multiprocessing.
+"""The priority of the finaliser that closes sockets when a child process of `multiprocessing`
+exits.
 
-It is lower than any of multiprocessing's own, so ours runs last.
+It is lower than the priorities of that module's own finalisers, so ours runs last.
 """
 
 
@@ -54,20 +57,24 @@ class OpenSocket(Protocol):
     def _is_open(self) -> bool: ...
 
     def _send_at_exit(self) -> tuple[bool, bool]:
-        """Read and send what is possible at once; return whether anything was read, and whether
-        messages still wait to be sent or acknowledged."""
+        """Read and send what is possible without blocking.
+
+        Return two flags: whether anything was read, and whether messages still wait to be sent or
+        acknowledged.
+        """
 
     def _close_at_exit(self) -> None:
-        """Close the socket, and log what it drops."""
+        """Close the socket, and log how many messages are still unacknowledged."""
 
     def _wait_for_close(self) -> None:
         """Wait until another thread that is closing the socket has finished, if there is one."""
 
 
 class _Closing:
-    """The closing of one socket, in three steps that share its linger time: wait until its messages
-    are acknowledged, close it, and wait until ZeroMQ has written its queue. Any thread may take the
-    next step.
+    """Closes one socket, in three steps that together take at most its LINGER time.
+
+    The steps are: wait until its messages are acknowledged, close it, and wait until ZeroMQ has
+    sent what is in its queue. Any thread may take the next step.
     """
 
     def __init__(self, sock: OpenSocket) -> None:
@@ -82,7 +89,7 @@ class _Closing:
         sock._end.begin_ack_wait()
 
     def sends(self) -> bool:
-        """Send what is possible at once; return whether to try again."""
+        """Send what is possible without blocking, and return whether to call this again later."""
         with self._lock:
             if self.sock is None or self.sock.socket.closed:
                 return False
@@ -117,10 +124,10 @@ class _Closing:
             self.sock = None
 
     def watch(self, sock: OpenSocket) -> None:
-        """Attach a monitor to a socket that is about to be closed, to learn when ZeroMQ has written
-        its queue.
+        """Attach a ZeroMQ monitor to a socket that is about to be closed.
 
-        `Context.term` would wait for that too, but also for the application's own sockets.
+        The monitor stops when ZeroMQ has sent what is in the socket's queue. `Context.term` would
+        wait for that too, but it would also wait for the application's other sockets.
         """
         seconds = 0.0 if sock.socket.closed else sock._end.time_to_write()
         if not seconds:
@@ -171,7 +178,7 @@ class _Closer:
         self.forget()
 
     def forget(self) -> None:
-        """Reset the state. A forked child has neither its parent's thread nor its sockets."""
+        """Reset the state, as after a fork: the child must not close its parent's sockets."""
         self.closings: set[_Closing] = set()
         self.ends_with_child = False
         self._running = threading.Lock()
@@ -220,11 +227,11 @@ os.register_at_fork(after_in_child=_closer.forget)
 
 
 def close_at_exit(sock: OpenSocket, *parts: object) -> None:
-    """Register `sock`, so that it sends its messages if it is still open when its context is
-    destroyed or the program ends.
+    """Register `sock`, so that its last messages are sent even if the application never closes it.
 
-    `parts` are objects that the socket needs for that. They would close themselves when collected,
-    so they are kept alive until `sock` is collected.
+    They are sent when its context is destroyed or the program ends. `parts` are objects that the
+    socket needs for that. They would close themselves when garbage-collected, so they are kept
+    alive until `sock` is collected.
     """
     _sockets[sock] = parts
     sock.socket.on_close = partial(_on_destroy, weakref.ref(sock))
@@ -232,17 +239,18 @@ def close_at_exit(sock: OpenSocket, *parts: object) -> None:
         import multiprocessing.util
 
         _closer.ends_with_child = True
-        # A spawned child runs the `atexit` handlers. Other children end with `os._exit`, and need a
-        # finaliser instead.
+        # A child process that was started with "spawn" runs the `atexit` handlers, which close the
+        # sockets. Other children end with `os._exit`, and need a finaliser of `multiprocessing`
+        # instead.
         if multiprocessing.get_start_method(allow_none=True) != "spawn":
             multiprocessing.util.Finalize(None, _on_child_exit, exitpriority=_LAST)
 
 
 def before_close(sock: OpenSocket) -> None:
-    """Prepare for the socket's own `close`.
+    """Prepare for a regular `close` of the socket, which makes the closing at exit unnecessary.
 
-    A child of multiprocessing would exit before ZeroMQ has written the socket's queue. So make the
-    child's exit wait for that.
+    A child process of `multiprocessing` could exit before ZeroMQ has sent what is in the closed
+    socket's queue. So make the child's exit wait for that.
     """
     if sock.socket.on_close is not None and _is_child() and _linger(sock):
         closing = _Closing(sock)
@@ -341,20 +349,24 @@ def _close_all() -> None:
     _finish(list(closings | _closer.closings))
     for sock in sockets:  # other threads may have begun to close some meanwhile
         sock._wait_for_close()
-    # In a child of multiprocessing, those sockets now wait for ZeroMQ to write their queues.
+    # In a child process of `multiprocessing`, the sockets that other threads have just closed may
+    # still have messages in ZeroMQ's queue. Wait until those are sent.
     _finish(list(_closer.closings))
 
 
 def _closing_of(sock: OpenSocket) -> _Closing:
-    """Return the socket's `_Closing`, creating it if necessary. There must be only one, because one
-    thread may collect the socket while another ends the program.
+    """Return the object that is closing the socket, creating it if necessary.
+
+    One thread may garbage-collect the socket while another ends the program. Both must use the same
+    object.
     """
     closing: _Closing = vars(sock).setdefault("_closing", _Closing(sock))
     return closing
 
 
 def _finish(closings: Sequence[_Closing]) -> None:
-    # Keep all sockets working until the last one is done, because one may be another's peer.
+    # One socket may be the peer of another, and must acknowledge its messages. So close none of the
+    # sockets until all have finished sending.
     while any([closing.sends() for closing in closings]):  # noqa: C419
         _pause(closings)
     for closing in closings:

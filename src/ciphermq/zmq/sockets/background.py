@@ -69,7 +69,9 @@ class BackgroundSocket(ABC):
         self._tail_from = _NO_TAIL
         self._tail_delay = limits.ZMQ_TAIL_DELAY
         self._retries_slowly = False
-        """Whether the background thread has backed off, because it could not send everything."""
+        """Whether the background thread could not send everything, and so waits longer between
+        attempts.
+        """
         self._woken = threading.Event()
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
@@ -137,8 +139,7 @@ class BackgroundSocket(ABC):
 
     @abstractmethod
     def _may_read(self) -> bool:
-        """Whether to read more messages. Backpressure stops reading while too many wait for the
-        application."""
+        """Return whether to read more messages: not while too many wait for the application."""
 
     def _is_idle(self) -> bool:
         """Whether the background thread has nothing to do until the application's next call."""
@@ -163,7 +164,9 @@ class BackgroundSocket(ABC):
         self._ticked = now
         # Read first, so that a peer whose messages are merely unread doesn't time out.
         came = self._end.catch_up()
-        if self._may_read():  # if this side has stopped reading, the peer's silence proves nothing
+        # Check the timeouts only while we are reading. Otherwise the peer may only seem to be
+        # silent.
+        if self._may_read():
             self._end.tick()
         self._push()
         return came
@@ -171,7 +174,8 @@ class BackgroundSocket(ABC):
     def _check_open(self) -> None:
         if self._closed.is_set():
             if self._program_ends and threading.current_thread().daemon:
-                raise SystemExit  # ends the thread without a traceback, as the program's end would
+                # The program is ending, so end this daemon thread without a traceback.
+                raise SystemExit
             raise UsageError(why_closed(self._process))
 
     def _send_soon(self) -> None:
@@ -210,7 +214,11 @@ class BackgroundSocket(ABC):
         return self._send_due, limits.ZMQ_TICK
 
     def _push_tail(self) -> _Pause | None:
-        """Wait a moment; then send the queued messages, unless the application has done so."""
+        """Send the queued messages after a short delay, unless the application sends them first.
+
+        This method doesn't wait itself. It returns what the background thread is to wait for next,
+        or None if the thread should end.
+        """
         if self._tail_from == _NO_TAIL:
             return self._wait_on(limits.ZMQ_TAIL_DELAY)
         if self._woken.is_set():

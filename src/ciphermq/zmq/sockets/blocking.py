@@ -1,9 +1,9 @@
-"""`TlsDealer`, `TlsReq` and `TlsRouter` for threads, and their common part.
+"""The blocking `TlsDealer`, `TlsReq` and `TlsRouter`, and their base class.
 
-Small messages share a TLS write. A message after a pause is sent at once. Later messages wait
-until there are 64 KiB, for `flush`, for the next `recv`, or for a millisecond, after which the
-background thread (`background`) sends them. That thread also reads messages while the application
-is busy.
+Small messages share a TLS write. A message after a pause is sent at once. Later messages wait until
+64 KiB are queued, or until the application calls `flush` or `recv`. If neither happens within a
+millisecond, the background thread (see `background`) sends them. That thread also reads messages
+while the application is busy.
 
 Any thread may use a socket at any time; see `lock`.
 """
@@ -43,8 +43,9 @@ from ciphermq.zmq.sockets.socket_io import DealerIO, End, size_buffer
 _log = get_logger("net.zmq")
 
 _RETRY: Final = 0.01
-"""Seconds between attempts to send while ZeroMQ's queue is full and a thread waits for a message,
-which may be the answer."""
+"""Seconds between attempts to send while ZeroMQ's queue is full and a thread is waiting to receive.
+The thread may be waiting for the answer to the unsent message.
+"""
 
 _T = TypeVar("_T")
 
@@ -70,14 +71,15 @@ class BlockingSocket(BackgroundSocket):
         self._waiting: set[int] = set()
         """The ids of the threads that are waiting inside a call."""
         self._closed_by_signal = False
-        """Whether a signal handler has called `close`. The interrupted call then closes the
-        socket.
+        """Whether a signal handler has called `close` while its thread was waiting in another call.
+        That interrupted call holds the lock, so it is the one that closes the socket.
         """
         self._released = False
         self._left_at_close: tuple[int, str] | None = None
-        """How many messages were unacknowledged at the close, and why.
+        """The number of messages that were unacknowledged at the close, and the reason to log for
+        that.
 
-        It is None once a warning about them is logged.
+        It is None before the close, and again once the warning has been logged.
         """
         super().__init__(kind, context, end)
 
@@ -130,7 +132,8 @@ class BlockingSocket(BackgroundSocket):
         raise `UsageError`.
 
         Args:
-            timeout: How long to wait for a handshake and for the acknowledgements. None: forever.
+            timeout: How long to wait for a handshake and for the acknowledgements, or None to wait
+                forever.
         """
         timeout = math.inf if timeout is None else to_seconds(timeout)
         if threading.get_ident() in self._waiting:
@@ -147,13 +150,13 @@ class BlockingSocket(BackgroundSocket):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Close the socket, and raise any error that ended a client's session and that no call has
-        raised yet, because the last messages may be lost.
+        """Close the socket, and raise any session error that a client has not seen yet.
 
-        Nothing is raised if the block has raised its own exception. To avoid the error, call
-        `close` first. If the close times out, that causes only a warning. But a session fails if
-        its server is silent for three keep-alive intervals. A server that took all messages and
-        then ended the session gracefully causes no error.
+        Such an error means that the last messages may be lost. It is not raised if the block has
+        raised its own exception. To avoid the error, use `close` instead of a `with` block. A
+        timeout of the close causes only a warning. But a session fails if its server is silent for
+        three keep-alive intervals. A server that took all messages and then ended the session
+        gracefully causes no error.
         """
         self.close()
         if error is None:
@@ -193,7 +196,7 @@ class BlockingSocket(BackgroundSocket):
         self._closed.set()
 
     def _finish_close(self) -> None:
-        """End the background thread, and log what `_close_now` has left unacknowledged."""
+        """End the background thread, and warn of messages that were unacknowledged at the close."""
         self._send_due.set()
         self._woken.set()
         unacknowledged, self._left_at_close = self._left_at_close, None
@@ -253,7 +256,8 @@ class BlockingSocket(BackgroundSocket):
         """Send what can be sent; the background thread sends the rest."""
         self._check_open()
         self._push()
-        # Flow control holds messages back. Read, because an acknowledgement may have arrived.
+        # If flow control has held messages back, read the socket, because an acknowledgement that
+        # allows more may have arrived.
         if self._end.pending():
             self._end.take_in()
             self._push()
@@ -261,8 +265,10 @@ class BlockingSocket(BackgroundSocket):
                 self._send_soon()
 
     def _tail(self) -> None:
-        """Handle the first message since the last write. Send it at once if it is probably an
-        answer or follows a pause. Otherwise let it wait to share a TLS write with later messages.
+        """Send a small queued message now, or leave it to the background thread.
+
+        Send it now if it is probably an answer, or follows a pause. Otherwise let it wait, so that
+        it can share a TLS write with later messages.
         """
         self._check_open()
         answers, self._answers = self._answers, False
@@ -330,7 +336,8 @@ class BlockingSocket(BackgroundSocket):
             self._end.take_one()
         if (lock.asked or lock.line) and not closing:
             lock.yield_lock(None if deadline is None else deadline - time.monotonic())
-        # The application's next message is probably an answer, so send it without delay.
+        # The application has been waiting to receive, so its next message is probably an answer.
+        # That message should be sent without delay.
         self._answers = True
         return True
 
@@ -396,7 +403,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
 
         Args:
             parts: Up to 4,096 buffers, of 64 MiB in all.
-            timeout: How long to wait. None: forever.
+            timeout: How long to wait, or None to wait forever.
 
         Raises:
             WaitTimeout: `timeout` has passed.
@@ -406,8 +413,8 @@ class TlsDealer(DealerSessions, BlockingSocket):
                 its last answer.
         """
         machine, lock = self._machine, self._lock
-        # This runs for every message. So it takes the lock directly and passes no keyword argument:
-        # either a method call or a keyword would cost as much as the lock itself.
+        # This runs for every message. So take the lock directly, and pass no keyword argument to
+        # `acquire`. A wrapper method or a keyword would each cost as much as the lock itself.
         if not lock.acquire(False):
             self._socket_lock.enter()
         try:
@@ -429,7 +436,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
 
         Args:
             data: A buffer of up to 64 MiB.
-            timeout: How long to wait. None: forever.
+            timeout: How long to wait, or None to wait forever.
 
         Raises:
             WaitTimeout: `timeout` has passed.
@@ -444,7 +451,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
         """Wait for the next message.
 
         Args:
-            timeout: How long to wait. None: forever.
+            timeout: How long to wait, or None to wait forever.
 
         Returns:
             Its parts.
@@ -467,7 +474,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
         """Wait for the next message.
 
         Args:
-            timeout: How long to wait. None: forever.
+            timeout: How long to wait, or None to wait forever.
 
         Returns:
             Its parts, joined.
@@ -602,11 +609,11 @@ class TlsRouter(RouterSessions, BlockingSocket):
     ) -> None:
         self._set_up(tls, bare=bare, on_end=on_end, times=times, bounds=bounds)
         self._unreceived_at_close = 0
-        """The number of messages that a close has dropped from `_inbox`, until they are logged."""
+        """How many received messages the close has discarded. Reset to 0 once that is logged."""
         super().__init__(zmq.ROUTER, context, self._io)
         self._inbox: deque[tuple[Peer, Parts]] = deque()
-        """The messages that the application takes next. Later ones wait in the state machine's
-        inbox.
+        """The received messages that the application takes next. Newer messages wait in the state
+        machine's `inbox` until this queue is empty.
         """
         self._found: list[tuple[Peer, Parts]] = []
 
@@ -657,7 +664,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
         Args:
             peer: The peer.
             parts: Up to 4,096 buffers, of 64 MiB in all.
-            timeout: How long to wait. None: forever.
+            timeout: How long to wait, or None to wait forever.
 
         Raises:
             WaitTimeout: `timeout` has passed.
@@ -696,7 +703,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
         Args:
             peer: The peer.
             data: A buffer of up to 64 MiB.
-            timeout: How long to wait. None: forever.
+            timeout: How long to wait, or None to wait forever.
 
         Raises:
             WaitTimeout: `timeout` has passed.
@@ -711,7 +718,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
         """Wait for the next message from any peer.
 
         Args:
-            timeout: How long to wait. None: forever.
+            timeout: How long to wait, or None to wait forever.
 
         Returns:
             The peer, and the message's parts.
@@ -732,7 +739,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
         """Wait for the next message from any peer.
 
         Args:
-            timeout: How long to wait. None: forever.
+            timeout: How long to wait, or None to wait forever.
 
         Returns:
             The peer, and the message's parts, joined.
@@ -759,10 +766,10 @@ class TlsRouter(RouterSessions, BlockingSocket):
     def _wait_for_message(self, timeout: float | None) -> tuple[Peer, Parts]:
         with self._socket_lock:
             self._check_open()
-            # If the application has taken all messages from `_inbox`, acknowledge those in the
-            # state machine's inbox too. Otherwise a client's flow-control window could stay closed
-            # for as long as other clients keep sending. As a result, up to two windows of a
-            # client's messages may be stored here.
+            # `_inbox` is empty, so the messages in the state machine's inbox are the next to be
+            # received. Acknowledge them now. If we waited until no message is left, a client's
+            # flow-control window could stay closed for as long as other clients keep sending. As a
+            # result, up to two windows of a client's messages may be stored here.
             if not self._inbox:
                 self._machine.take()
             self._wait(self._has_message, timeout, lambda: "nothing came from any client in time")
@@ -785,8 +792,8 @@ class TlsRouter(RouterSessions, BlockingSocket):
         self._machine.inbox.clear()
 
     def _finish_close(self) -> None:
-        # The router acknowledges the messages in `_inbox` before the application receives them. So
-        # their senders can't report the loss.
+        # The router acknowledges the messages in `_inbox` before the application receives them. If
+        # they are discarded, their senders can't know that, so warn here.
         unreceived, self._unreceived_at_close = self._unreceived_at_close, 0
         if unreceived:
             _log.warning(

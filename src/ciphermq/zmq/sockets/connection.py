@@ -1,4 +1,4 @@
-"""A connection over ZeroMQ, which a `FrameConnection` uses in the same way as a TCP connection.
+"""Carries a connection between the queue's client and its server over ZeroMQ instead of TCP.
 
 Written bytes wait here until the session's flow-control window has capacity, and count as sent once
 the peer has acknowledged them. While the handler has paused reading, received messages are not
@@ -60,8 +60,12 @@ class ZmqTlsConnection(TlsConnection):
         options: LinkOptions | None = None,
         buffers: ReadBuffers | None = None,
     ) -> None:
-        """`send` sends a ZeroMQ message and raises ZeroMQ's errors. `before` holds the frames that
-        precede each header."""
+        """Create the connection.
+
+        `send` is the function that sends a ZeroMQ message, and may raise ZeroMQ's errors. `before`
+        holds the frames that precede the header in each message: the routing envelope, if any, and
+        the empty delimiter.
+        """
         super().__init__(pump, role, on_secure, on_failed, options, buffers)
         self.peer = peer
         self.session = TlsSession(
@@ -104,8 +108,9 @@ class ZmqTlsConnection(TlsConnection):
 
     def write(self, parts: Iterable[Buffer]) -> None:
         """Encrypt and send as much as flow control allows; the rest follows later."""
-        # Ignore writes after a bad TLS record. The handler may still be answering earlier data,
-        # because it hasn't been told yet that the connection is lost.
+        # Nothing can be encrypted after a bad TLS record, so ignore writes then. The handler may
+        # still be answering earlier data, because it hasn't been told yet that the connection is
+        # lost.
         if self._discarding or self._closing or self._pump.error is not None:
             return
         for part in parts:

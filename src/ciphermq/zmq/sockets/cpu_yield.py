@@ -28,20 +28,18 @@ ZMQ_YIELD_FROM: Final = 128 * limits.KIB
 send it while the next frame is encrypted."""
 
 ZMQ_SLOW_YIELD: Final = 0.0005
-"""If yielding the CPU takes longer than this many seconds, another program got the CPU.
-
-ZeroMQ needs a third of this time for a megabyte.
+"""If yielding the CPU takes longer than this many seconds, we assume that another program got it.
+ZeroMQ's own thread needs only a third of this time to send a megabyte.
 """
 
 ZMQ_YIELDS_SKIPPED: Final = 256
-"""The most times in a row that yielding the CPU is skipped after repeated slow yields.
-
-At this maximum, yields cost one per cent of the time.
+"""After a yield of the CPU that took too long, further yields are skipped, twice as many each time.
+This is the most that are skipped in a row. At this maximum, yields cost one per cent of the time.
 """
 
 
 class CpuYield:
-    """Decides for one socket when to yield the processor."""
+    """Decides when a socket's sending thread should yield the CPU to ZeroMQ's I/O thread."""
 
     def __init__(
         self,

@@ -27,8 +27,11 @@ class ServerAddresses:
         return max(1, len(self._addresses))
 
     def add(self, address: str) -> None:
-        """Connect to the first address; keep others in reserve. Raises `zmq.ZMQError` for an
-        invalid address."""
+        """Add a server's address. The socket stays connected only to the first one.
+
+        Later addresses are kept for a failover. Each is connected briefly, so that an invalid
+        address raises `zmq.ZMQError` now.
+        """
         if address in self._addresses:
             return
         self._connect(address)
@@ -37,8 +40,11 @@ class ServerAddresses:
         self._addresses.append(address)
 
     def rotate(self, *, afresh: bool) -> bool:
-        """Switch to the next address; return whether the connection has changed. If there is only
-        one address, `afresh` reconnects to it, so that no old message can arrive."""
+        """Switch to the next address, and return whether the connection has changed.
+
+        With only one address, nothing happens unless `afresh` is true. The socket then reconnects
+        to that address, so that no message of the old connection can arrive.
+        """
         addresses = self._addresses
         if not addresses or not (afresh or len(addresses) > 1):
             return False

@@ -39,7 +39,7 @@ _log = get_logger("net.zmq")
 
 
 class ZmqListener:
-    """A ROUTER and its connections."""
+    """The server's ROUTER socket, and the clients' TLS connections that run over it."""
 
     def __init__(
         self,
@@ -134,7 +134,9 @@ class ZmqListener:
                 stops = self._stopping and head.kind is PacketKind.DATA and head.number == 0
                 reason = "the server is stopping" if stops else "it is unknown here, or has ended"
                 self._send(reset_message(envelope, head, reason))
-            else:  # a REQ can't carry a queue's connection, and the other kinds need no answer
+            else:
+                # Drop all other kinds. The message queue's clients never use a REQ socket, and an
+                # ACK or RESET needs no answer.
                 self._acceptor.counters.add("zmq_dropped")
         if connection is not None:
             connection.receive(head, body)
@@ -148,8 +150,8 @@ class ZmqListener:
             return None
         if len(self._handshakes) >= limits.MAX_HANDSHAKES:
             # Drop the oldest handshake, so that a flood of new peers can't keep later clients out.
-            # Remove it from the tables now: `abort` takes effect only in the loop's next iteration,
-            # and many more peers may arrive before that.
+            # Remove it from our dicts right now, because `abort` takes effect only in the loop's
+            # next iteration, and many more peers may arrive before that.
             oldest, first = next(iter(self._handshakes.items()))
             self._forget(oldest, first)
             first.abort()

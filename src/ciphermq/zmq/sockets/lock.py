@@ -3,7 +3,8 @@
 A ZeroMQ socket is for one thread at a time, so the receiving thread holds the lock while it waits.
 It polls the socket and a pipe; a thread that wants to send writes to the pipe to request the lock.
 If several threads wait for messages, one holds the lock and the others queue. The queued threads
-don't request the lock before their timeout, or they would wake each other forever.
+don't write to the pipe until their own timeout has passed. Otherwise they would keep waking each
+other.
 """
 
 from __future__ import annotations
@@ -38,9 +39,11 @@ class SocketLock:
         """Make new locks: in a forked child, the parent's threads may have held the old ones."""
         self.lock = threading.Lock()
         self._asks = threading.Lock()
-        """Held by a thread from its request for the lock until it gets the lock."""
+        """Held by a thread that has asked for `lock`, until that thread has got `lock`."""
         self._line = threading.Lock()
-        """Held by the first thread in the queue of those that wait for messages."""
+        """Several threads may wait for messages, but only one holds `lock`. This is held by the
+        thread that is to get `lock` next.
+        """
 
     def __del__(self) -> None:
         for end in (getattr(self, "_asked", None), getattr(self, "_ask", None)):
@@ -87,8 +90,11 @@ class SocketLock:
                 os.read(self._asked, _MOST_ASKED)
 
     def yield_lock(self, timeout: float | None) -> None:
-        """Yield the lock to other threads, and reacquire it after them, or after `timeout`
-        seconds."""
+        """Release the lock so that other threads can use the socket, and then take it back.
+
+        This waits for those threads to release the lock. If they keep it for `timeout` seconds, it
+        asks for the lock.
+        """
         max_wait = -1.0 if timeout is None else max(0.0, timeout)
         self.lock.release()
         taken = False
@@ -96,7 +102,8 @@ class SocketLock:
             if self._line.acquire(timeout=max_wait):
                 try:
                     with self._asks:
-                        # Getting `_asks` means that the thread that requested the lock has got it.
+                        # A thread that has asked for the lock holds `_asks` until it has got the
+                        # lock. So this wait lets that thread go first.
                         pass
                     taken = self.lock.acquire(timeout=max_wait)
                 finally:

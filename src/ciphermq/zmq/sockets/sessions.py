@@ -35,8 +35,9 @@ def guarded(on_end: OnEnd | None) -> OnEnd | None:
 def dealer_machine(
     tls: ssl.SSLContext, kind: PacketKind, server_name: str, *, bare: bool, times: Timeouts | None
 ) -> DealerMachine:
-    """Return the state machine for a DEALER, or for a REQ if `kind` is REQUEST. Only a REQ can be
-    `bare`.
+    """Return the state machine for a DEALER, or for a REQ if `kind` is REQUEST.
+
+    `bare` selects the protocol without our header. Only a REQ may use it.
     """
     if bare and kind is not PacketKind.REQUEST:
         raise UsageError("the bare protocol is for TlsReq")
@@ -75,7 +76,7 @@ def socket_type(kind: PacketKind) -> int:
 
 
 class DealerSessions:
-    """Properties of a client's sessions."""
+    """The TLS session's properties, which the blocking and the async `TlsDealer` share."""
 
     _machine: DealerMachine
 
@@ -96,7 +97,7 @@ class DealerSessions:
 
 
 class RouterSessions:
-    """A server's sessions."""
+    """The state machine's set-up and session count, for the blocking and the async `TlsRouter`."""
 
     def _set_up(
         self,

@@ -1,7 +1,7 @@
 """Joins ZeroMQ sockets to the TLS state machines. Nothing here blocks.
 
-The sockets for event loops (`aio`) and for threads (`blocking`) share this: `DealerIO` for a
-client, `RouterIO` for a server, and the properties of their sessions.
+Both the asyncio sockets (`aio`) and the blocking sockets (`blocking`) use these classes: `DealerIO`
+for a client, and `RouterIO` for a server.
 """
 
 from __future__ import annotations
@@ -38,25 +38,25 @@ _MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 _INPUT: Final = int(zmq.POLLIN)
 _EVENTS: Final = int(zmq.EVENTS)
 
-# These functions bypass pyzmq's Python methods, whose options are not needed here: for a small
-# frame they take a fifth of the time.
+# These functions bypass pyzmq's Python wrapper methods, whose options are not needed here. For a
+# small frame, they take a fifth of the wrappers' time.
 _send = zmq.backend.Socket.send
 _recv = zmq.backend.Socket.recv
 _get = zmq.backend.Socket.get
 
 _CATCH_UP: Final = 64
-"""Maximum batches of `ZMQ_TAKE` messages that are read before the timeouts are checked, so that a
-flood can't starve the timeout checks.
+"""Waiting messages are read before the timeouts are checked. This is the most groups of `ZMQ_TAKE`
+messages to read then, so that a flood of messages can't prevent the check.
 """
 
 _UNUSED_LINGER: Final = 100
-"""The LINGER in milliseconds for a session that has carried no message, and only has to send its
-close_notify.
+"""ZeroMQ's LINGER, in milliseconds, for closing a socket that has carried no application message.
+Such a socket has only TLS's close_notify left to send.
 """
 
 _FAREWELL_TIME: Final = 0.25
-"""How many seconds the exit waits for ZeroMQ to write a close_notify, if all messages are
-acknowledged.
+"""How many seconds a program's exit waits for ZeroMQ to send TLS's close_notify, if all application
+messages are acknowledged.
 """
 
 _FIRST_ACK_DELAY: Final = 0.001
@@ -73,7 +73,7 @@ class RawSocket(zmq.Socket[bytes]):
     connect it, while the background thread works."""
 
     guard: threading.RLock
-    """Held for the application's calls, and by the background thread."""
+    """Keeps the application's calls on this socket apart from the background thread's."""
     on_endpoint: Callable[[], Callable[[], None] | None] | None = None
     """A weak reference to the callback that runs after each `bind` and `connect`."""
     on_close: Callable[[], None] | None = None
@@ -103,9 +103,9 @@ class RawSocket(zmq.Socket[bytes]):
     @contextmanager
     def _new_endpoint(self, address: str) -> Iterator[None]:
         with self.guard:
-            # Enable IPv6 for this endpoint only, which keeps its own copy of the option. If the
-            # option stayed set, later host names would resolve to IPv6 addresses, where their
-            # server may not listen.
+            # For an IPv6 address, set ZeroMQ's IPV6 option only while the endpoint is made. The
+            # endpoint keeps its own copy of the option. If the option stayed set, later host names
+            # would resolve to IPv6 addresses, where their server may not listen.
             only_now = ":" in _host_of(address) and not self.get(zmq.IPV6)
             if only_now:
                 self.set(zmq.IPV6, 1)
@@ -145,9 +145,12 @@ class RawSocket(zmq.Socket[bytes]):
 
 
 class ReqSocket(RawSocket):
-    """A DEALER in place of a REQ. The state machine enforces the REQ's alternation of requests and
-    answers, because it can tell a late answer from the expected one, and ZeroMQ's REQ can't. A
-    REQ's options may be set, without effect."""
+    """The ZeroMQ socket beneath a `TlsReq`. It is really a DEALER.
+
+    Our state machine enforces the alternation of requests and answers, because it can tell a late
+    answer from the expected one, and ZeroMQ's REQ can't. The options of a REQ may be set, but have
+    no effect.
+    """
 
     def set(self, option: int, optval: int | bytes) -> None:
         if option not in _REQ_OPTIONS:
@@ -237,8 +240,8 @@ def write(sock: zmq.Socket[bytes], frames: list[Buffer]) -> None:
     last = len(frames) - 1
     for at, frame in enumerate(frames):
         flags = NOBLOCK if at == last else _MORE
-        # Let pyzmq copy the frame. Otherwise it tracks when ZeroMQ has finished with it, which
-        # costs a switch of threads for every frame.
+        # Let pyzmq copy the frame. Without a copy, pyzmq must track when ZeroMQ has finished with
+        # the buffer, which costs a thread switch for every frame.
         _send(sock, frame, flags)
 
 
@@ -278,11 +281,11 @@ class _SocketIO:
         """Note that `drain` has stopped waiting for acknowledgements, and the socket stays open."""
 
     def request_acks(self) -> float:
-        """Have the next `push` ask for acknowledgements, if that is due. Return the seconds until
-        it is due again.
+        """Make the next `push` ask the peer for acknowledgements, if such a request is due.
 
-        By itself, a peer acknowledges only every `ZMQ_TICK`, which would make each close slow. The
-        request is repeated, because a peer acknowledges only what its application has received.
+        Return the seconds until the next request is due. Unasked, a peer acknowledges only every
+        `ZMQ_TICK`, which would make each close slow. The request is repeated, because a peer
+        acknowledges only what its application has received.
         """
         if self.pending():
             return zmq_limits.ZMQ_TICK
@@ -294,8 +297,9 @@ class _SocketIO:
         return self._next_ack_request - now
 
     def _unless_ended(self, reason: str) -> str:
-        """Return `reason`, unless the real reason for unacknowledged messages is that the ZeroMQ
-        context has ended.
+        """Return the reason to log for unacknowledged messages.
+
+        That is `reason`, unless the socket's ZeroMQ context has been terminated.
         """
         try:
             has_input(self.sock)
@@ -336,7 +340,7 @@ class _SocketIO:
 
 
 class DealerIO(_SocketIO):
-    """A DEALER socket."""
+    """Moves messages between a client's ZeroMQ socket and its state machine."""
 
     machine: DealerMachine
 
@@ -349,7 +353,7 @@ class DealerIO(_SocketIO):
         self._cpu_yield = CpuYield()
 
     def connect(self, address: str) -> None:
-        """Connect to a server, or keep it in reserve."""
+        """Connect to the first server that is given. Keep later addresses for a failover."""
         self._servers.add(address)
         self.machine.servers = len(self._servers)
 
@@ -424,7 +428,8 @@ class DealerIO(_SocketIO):
     def end_sessions(self) -> None:
         """Send the messages that end the sessions."""
         if not self.machine.used and self.sock.linger:
-            # Only a handshake or a close_notify is queued, which must not hold up `Context.term`.
+            # The application never used this socket, so only a handshake or a close_notify is
+            # queued. Shorten the LINGER, so that those don't hold up `Context.term`.
             self.sock.linger = _UNUSED_LINGER if self.machine.established else 0
         for frames in self.machine.close():
             self._sent(frames)
@@ -439,14 +444,14 @@ class DealerIO(_SocketIO):
 
 
 class RouterIO(_SocketIO):
-    """A ROUTER socket."""
+    """Moves messages between a server's ZeroMQ socket and its state machine."""
 
     machine: RouterMachine
 
     def __init__(
         self, sock: zmq.Socket[bytes], machine: RouterMachine, look: Callable[[], None]
     ) -> None:
-        """`look` is called at each `tick`."""
+        """`look` is called at each `tick`, so that the TLS context can check for a newer CRL."""
         self.sock = sock
         self.machine = machine
         self._look = look
