@@ -1,1 +1,1 @@
-"""Keys, certificates and sealing: all that the end-to-end guarantees rest on."""
+"""Keys, certificates and sealing: the code on which the end-to-end guarantees depend."""

@@ -1,11 +1,12 @@
-"""FIPS 140 mode: approved algorithms only, computed by an OpenSSL that is in FIPS mode.
+"""Detects FIPS 140 mode, and refuses the algorithms that FIPS 140 does not approve.
 
 There may be two copies of OpenSSL: Python's, which does TLS, and the copy in `cryptography`, which
 seals and signs. The mode is on when both are in FIPS mode, as they are when the whole system is.
 ``CIPHERMQ_FIPS=1`` makes the mode mandatory: nothing starts unless both copies are in FIPS mode.
 
 OpenSSL would refuse the same algorithms without this module, but its errors name neither the
-algorithm nor a remedy. Also, CipherMQ 1.x uses libsodium, which no setting of OpenSSL restricts.
+algorithm nor a remedy. Also, the support for CipherMQ 1.x uses libsodium, which OpenSSL's FIPS mode
+does not restrict.
 """
 
 from __future__ import annotations

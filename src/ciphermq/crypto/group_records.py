@@ -1,4 +1,4 @@
-"""Makes and verifies group records, so that nobody need trust the directory that serves them.
+"""Makes and verifies group records, so that clients need not trust the broker that serves them.
 
 A group's name contains its owner's name, and only the owner's certificate key can sign the group's
 record. So the broker can't decide who owns a group or who is a member. The broker can withhold a
@@ -42,7 +42,9 @@ class VerifiedGroup(GroupRecord, frozen=True):
     """A group record that passed every check; only `verify` makes one."""
 
     certificate_key_sha256: bytes
-    """The SHA-256 of the owner's certificate key, which other clients pin."""
+    """The SHA-256 of the public key in the owner's certificate. Other clients remember (pin) this
+    hash, to notice if the key changes.
+    """
 
     @property
     def owner(self) -> str:
@@ -69,9 +71,9 @@ def verify(
 ) -> VerifiedGroup:
     """Verify `record` at `now_ms` and return it; `expected_group` is the group that was asked for.
 
-    With `ended`, the record's dates are not checked, and its owner's certificate may have expired
-    since the record was made. Members need that to open queued messages that were sealed while the
-    record was valid.
+    With `ended`, a record that has expired is accepted: its dates are not checked, and its owner's
+    certificate may have expired since the record was made. Members need this to open queued
+    messages that were sealed while the record was valid.
 
     Raises a subclass of `KeyRecordError` for each kind of fault in the record, and
     `RevocationListStale` or `ClockWrong` if this machine can't check the record. The caller must
@@ -85,7 +87,8 @@ def verify(
     # 3. The record is signed by the owner, whose name is part of the group's name. So neither the
     #    broker nor a member can have made or changed the record.
     _check_signature(signed, signer)
-    # 4. The record belongs to the requested group. A broker could serve another group's record.
+    # 4. The record belongs to the requested group. Otherwise a broker could substitute another
+    # group's genuine record.
     if said.group != expected_group:
         raise KeyRecordSwapped(
             f"the broker answered a request for the group {expected_group!r} with {said.group!r}: "
@@ -100,7 +103,7 @@ def verify(
 
 
 def check_version(record: VerifiedGroup, highest_version: int) -> None:
-    """Raise `KeyRecordRolledBack` if the record is older than `highest_version`, seen earlier.
+    """Raise `KeyRecordRolledBack` if the record's version is below the highest one seen so far.
 
     Sealing to an old record would let members that have since been removed read the messages.
     """

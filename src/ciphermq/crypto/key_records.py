@@ -1,4 +1,4 @@
-"""Makes and verifies key records, so that clients need not trust the directory that serves them.
+"""Makes and verifies key records, so that clients need not trust the broker that serves them.
 
 The adversary here is the broker, which stores and serves the records. It can withhold a record, but
 each other attack meets a check:
@@ -6,8 +6,8 @@ each other attack meets a check:
 - The signature stops the broker from forging a record.
 - The client id stops it from serving one client's record as another's.
 - The version stops it from replaying an old record.
-- A sender pins a client's certificate key when it first sees the client. After that, not even the
-  CA can help the broker to replace the client's key unnoticed.
+- A sender remembers (pins) a client's certificate key when it first sees the client. After that,
+  not even the CA can help the broker to replace the client's key unnoticed.
 """
 
 from __future__ import annotations
@@ -44,8 +44,9 @@ from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord
 from ciphermq.protocol.suites import Suite
 
 KEY_RECORD_WARNING: Final = 14 * limits.DAY  # limit
-"""How long before a key record expires its senders begin to log a warning, but at most a quarter of
-the record's lifetime. A connected client renews its record before the warnings begin.
+"""How long before a receiver's key record expires its senders begin to log a warning. For a
+short-lived record, the warnings begin only in the last quarter of its lifetime. A connected client
+renews its record before the warnings begin.
 """
 
 
@@ -57,7 +58,9 @@ class VerifiedRecord(KeyRecord, frozen=True):
     """A key record that passed every check; only `verify` makes one."""
 
     certificate_key_sha256: bytes
-    """The SHA-256 of the owner's certificate key, which senders pin."""
+    """The SHA-256 of the public key in the owner's certificate. Senders remember (pin) this hash,
+    to notice if the key changes.
+    """
     certificate_serial: int
     """The certificate's serial number, which identifies it in CRLs."""
 
@@ -130,8 +133,8 @@ def verify(
     signer = _signer(signed, verifier, now_ms)
     # 3. The record is signed with that certificate, so nobody else can have made or changed it.
     _check_signature(signed, signer)
-    # 4. The record belongs to the requested client. A broker could serve another client's genuine
-    #    record.
+    # 4. The record belongs to the requested client. Otherwise a broker could substitute another
+    # client's genuine record.
     if said.client != expected_client:
         raise KeyRecordSwapped(
             f"the broker answered a request for the key of {expected_client!r} with that of "
@@ -152,8 +155,8 @@ def verify(
         certificate_key_sha256=signer.key_sha256,
         certificate_serial=signer.serial,
     )
-    # 6. The certificate key is the one that this sender has pinned. The CA may certify a new key
-    #    for the client, but senders must notice the change.
+    # 6. The certificate's key is the one that this sender has remembered (pinned) for the client.
+    # The CA may certify a new key for the client, but senders must notice the change.
     check_pin(verified.client, verified.certificate_key_sha256, pinned_key_sha256)
     # 7. The record is not older than one seen before. An old record's private key may have leaked.
     check_version(verified, highest_version)
@@ -163,10 +166,10 @@ def verify(
 def revoked_key(
     record: bytes, client: str, verifier: ChainVerifier, now_ms: int
 ) -> tuple[bytes, int] | None:
-    """Identify the revoked key that signed a key record.
+    """Return the signing key's hash and the record's version, if its certificate is revoked.
 
-    If `client` signed the record with a certificate that is on the CRL, return the SHA-256 of the
-    certificate's key and the record's version. For any other record, return None.
+    The hash is the SHA-256 of the certificate's public key. Return None unless `client` itself has
+    signed the key record with a certificate that is on the CRL.
     """
     try:
         signed = keyrecord.parse(record)
@@ -189,9 +192,10 @@ def revoked_key(
 
 
 def check_pin(client: str, key_sha256: bytes, pinned_key_sha256: bytes | None) -> None:
-    """Raise `CertificateKeyChanged` if `key_sha256` is not the pinned certificate key of `client`.
+    """Raise `CertificateKeyChanged` if the key in the certificate of `client` has changed.
 
-    `pinned_key_sha256` is None if no key is pinned yet. Any key passes then.
+    `key_sha256` is the hash of the present key. `pinned_key_sha256` is the hash that was remembered
+    earlier, or None if there is none yet, in which case any key passes.
     """
     if pinned_key_sha256 is None or key_sha256 == pinned_key_sha256:
         return

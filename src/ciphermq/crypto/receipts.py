@@ -47,7 +47,7 @@ def make(
 
 
 def verify(data: bytes, verifier: ChainVerifier, now_ms: int) -> VerifiedReceipt:
-    """Verify a receipt, using the revocations that are in force at `now_ms`.
+    """Verify a receipt, and check that its signer's certificate is not revoked at `now_ms`.
 
     Raises `ReceiptInvalid` for a bad receipt, and `RevocationListStale` or `ClockWrong` if this
     machine can't check the receipt.

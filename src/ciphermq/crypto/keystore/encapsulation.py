@@ -1,14 +1,15 @@
 """Precomputes the key encapsulation (KEM) of an HPKE seal to a hybrid ML-KEM and X25519 key.
 
-Most of the time of wrapping a session key goes into the KEM, which needs only the receiver's public
-key. So a sender can run the KEM while it waits for the broker. `cryptography` only offers HPKE as a
-single call. This module therefore uses that library's ML-KEM and X25519 directly, combines them as
-X-Wing does (the suite's KEM, `0x647A`), and continues with `hpke.key_schedule`. The result is in
-the same format as `keys.wrap` produces, and `cryptography` opens it.
+The KEM is the slowest part of wrapping (encrypting) a session key for a receiver, and it needs only
+the receiver's public key. So a sender can run the KEM while it waits for the broker. `cryptography`
+only offers HPKE as a single call. This module therefore uses that library's ML-KEM and X25519
+directly, combines them as X-Wing does (the suite's KEM, `0x647A`), and continues with
+`hpke.key_schedule`. The result is in the same format as `keys.wrap` produces, and `cryptography`
+opens it.
 
-The shared secret stays in memory until it is used, and opens only the one wrap that is made with
-it. If a fork or a snapshot copies the secret, the copies still derive different keys, because no
-two wraps have the same HPKE info.
+The KEM's shared secret stays in memory until it is used, and decrypts only the one session key that
+is wrapped with it. A fork or a VM snapshot could copy the secret, so that it is used twice. The two
+uses would still derive different keys, because the HPKE info differs for each batch.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class HybridEncapsulator:
         self._x25519 = x25519.X25519PublicKey.from_public_bytes(self._x25519_bytes)
 
     def encapsulate(self) -> Encapsulation:
-        """Return a new encapsulation, for one wrap."""
+        """Return a new encapsulation, which may be used to encrypt one session key."""
         post_quantum, ciphertext = self._mlkem.encapsulate()
         ephemeral = x25519.X25519PrivateKey.generate()
         classical, point = (

@@ -27,7 +27,7 @@ REFERENCE: Final = "CIPHERMQ TOKEN KEY"
 """The PEM label of a file that refers to a private key on a hardware token."""
 
 HSM_WRAPPED: Final = "CIPHERMQ TOKEN WRAPPED SECRET"
-"""The PEM label of a secret that is encrypted with a key on a token. See
+"""The PEM label of a file that holds a secret encrypted with a key on a hardware token. See
 `ciphermq.crypto.keystore.pkcs11.wrapping`.
 """
 
@@ -88,8 +88,8 @@ def encode_key(
 def decode_key(data: bytes, what: str, secret: bytes | None = None) -> FileOpener:
     """Load the key from a key file's content. This is the reverse of `encode_key`.
 
-    The passphrase `secret` is ignored if the file is not encrypted. Raises `IdentityError`, whose
-    message calls the file `what`.
+    The passphrase `secret` is ignored if the file is not encrypted. Raises `IdentityError`, in
+    whose message `what` names the file.
     """
     encrypted = is_encrypted(data, what)
     try:
@@ -130,7 +130,7 @@ def is_wrapped(data: bytes) -> bool:
 def is_encrypted(data: bytes, what: str) -> bool:
     """Return whether a key file's content needs a passphrase.
 
-    Raises `IdentityError`, whose message calls the file `what`, if `data` is not a key file.
+    Raises `IdentityError` if `data` is not a key file. `what` names the file in the message.
     """
     label = label_of(data)
     if label not in (_PLAIN, _ENCRYPTED):

@@ -1,4 +1,4 @@
-"""A map shared by threads, which can't be used without its lock.
+"""A map that threads share, and that can be used only while its lock is held.
 
 A lock that is kept beside its data does not help when code forgets to take the lock. Here the map
 is private, and `lock` gives a view of it for as long as the lock is held::
@@ -66,9 +66,11 @@ class Guarded(Generic[K, V]):
                 self.__holder = None
 
     def kept_at_forks(self) -> Self:
-        """Hold the lock during each fork, so that a child never inherits it from another thread.
+        """Acquire the lock around each fork, so that a child never starts with the lock held.
 
-        This can't be undone, so use it only for maps that live as long as the process.
+        Otherwise another thread could hold the lock at the fork, and nothing in the child would
+        release it. The fork hooks can't be removed, so use this only for maps that live as long as
+        the process.
 
         Returns:
             This map.

@@ -1,4 +1,4 @@
-"""HPKE's receiving side for DHKEM(P-256, HKDF-SHA256), with the ECDH done elsewhere.
+"""Decrypts HPKE with DHKEM(P-256, HKDF-SHA256) when a hardware token does the ECDH step.
 
 `cryptography` needs the private key in memory to open HPKE. If the key is on a token, the token
 does the ECDH, and this module does the rest (RFC 9180, base mode, sections 4.1 and 5.1), with

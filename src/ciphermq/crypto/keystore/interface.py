@@ -23,7 +23,7 @@ class Opener(Protocol):
         """Whether `unwrap` waits for a device, and so must not be called in an event loop."""
 
     def unwrap(self, wrap: bytes, info: bytes) -> bytes:
-        """Decrypt the session key in `wrap`, which must have been sealed to this key with `info`.
+        """Decrypt `wrap`, a session key that was encrypted for this key with the HPKE `info`.
 
         Raises `WrapRefused` if the wrap does not decrypt, which is the batch's fault. Raises
         `ReceiverFault` if the key can't be used now, for example because its token was unplugged.
@@ -35,7 +35,7 @@ class Signer(Protocol):
 
     @property
     def chain(self) -> tuple[bytes, ...]:
-        """The certificate, followed by its issuers' certificates towards the CA, each in DER."""
+        """The signer's certificate, followed by the certificates of its issuers, each in DER."""
 
     @property
     def certificate_sha256(self) -> bytes:

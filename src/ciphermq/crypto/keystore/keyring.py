@@ -9,7 +9,7 @@ from ciphermq.errors import KeyMissing
 
 
 class Keyring:
-    """A collection of private keys (openers), looked up by the key id that a batch names."""
+    """A collection of private keys, looked up by the key id in a batch's header."""
 
     def __init__(self, openers: Iterable[Opener] = ()) -> None:
         self._openers: dict[bytes, Opener] = {}

@@ -1,4 +1,4 @@
-"""A receiver's key pairs: generation, encoding, key ids, and HPKE with them.
+"""Generates and encodes receivers' key pairs, and encrypts session keys for them with HPKE.
 
 HPKE (RFC 9180) is in base mode with HKDF-SHA256 and AES-256-GCM; the suite decides the KEM::
 
@@ -148,8 +148,8 @@ def wrap(suite: Suite, public_key: bytes, session_key: bytes, info: bytes) -> by
     try:
         return _HPKE[suite].encrypt(session_key, key, info)
     except ValueError as error:
-        # The library refuses a public key of low order, because anyone could compute its shared
-        # secret.
+        # `cryptography` raises `ValueError` for a public key of low order. Such a key is unsafe,
+        # because anyone could compute the shared secret.
         raise KeyRecordMalformed(f"nothing can be sealed to this {suite.name} key") from error
 
 

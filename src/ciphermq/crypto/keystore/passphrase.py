@@ -40,8 +40,8 @@ file from elsewhere can't take unbounded time to open.
 """
 
 MAX_PBKDF2_LOG: Final = 24
-"""A passphrase-protected file of FIPS 140 mode may ask for at most 2 to this power PBKDF2 rounds.
-That is 16 times what CipherMQ's own files need.
+"""The base-2 logarithm of the most PBKDF2 rounds that a passphrase-protected file may ask for. Only
+files made in FIPS 140 mode use PBKDF2. The limit is 16 times the rounds of CipherMQ's own files.
 """
 
 
@@ -66,7 +66,9 @@ class Cost(NamedTuple):
 
 
 STRONG: Final = Cost(n=1 << 17, r=8, p=1, iterations=1 << 20)
-"""A guess costs 128 MiB and about half a second. This is the strongest that OWASP recommends."""
+"""The default cost. Each guess takes 128 MiB and about half a second, which is the strongest scrypt
+setting that OWASP recommends.
+"""
 
 CHEAP: Final = Cost(n=1 << 4, r=8, p=1, iterations=1 << 10)
 """A negligible cost. Use it only in tests, or if the "passphrase" is 32 random bytes, which nobody
@@ -75,7 +77,7 @@ can guess.
 
 
 def seal(passphrase: bytes, secret: bytes, label: bytes, cost: Cost = STRONG) -> bytes:
-    """Encrypt `secret` into a box that only `passphrase` with the same `label` opens."""
+    """Encrypt `secret` with `passphrase`. Decrypting needs the same `passphrase` and `label`."""
     salt, nonce = os.urandom(16), os.urandom(12)
     _check_not_empty(passphrase)
     if fips.active():
@@ -89,10 +91,10 @@ def seal(passphrase: bytes, secret: bytes, label: bytes, cost: Cost = STRONG) ->
 
 
 def open_box(passphrase: bytes, box: bytes, label: bytes, what: str) -> bytes:
-    """Decrypt a box that `seal` made, and return the secret.
+    """Decrypt `box`, a result of `seal`, and return the secret.
 
     Raises `PassphraseError` if the passphrase is wrong, and `SecretDamaged` if no passphrase would
-    open the box. The messages call the box `what`.
+    open the box. `what` names the box in these errors.
     """
     if len(box) < _HEAD.size + _TAG:
         raise SecretDamaged(f"{what} is cut short: copy it again from where it was made")
@@ -114,7 +116,7 @@ def open_box(passphrase: bytes, box: bytes, label: bytes, what: str) -> bytes:
 
 
 def open_with(phrase: str, box: bytes, label: bytes, what: str) -> bytes:
-    """Open a box like `open_box`, trying each of the `spellings` of the typed `phrase`."""
+    """Decrypt like `open_box`, but try each encoding of `phrase` that `spellings` returns."""
     *others, last = spellings(phrase)
     for each in others:
         with suppress(PassphraseError):
@@ -134,7 +136,7 @@ def to_bytes(phrase: str) -> bytes:
 
 
 def spellings(phrase: str) -> tuple[bytes, ...]:
-    """Return each encoding of `phrase` that may have been used to encrypt a box.
+    """Return each encoding of the passphrase with which a secret may have been encrypted.
 
     The first is the result of `to_bytes`. The others keep the surrounding white space or add the
     byte-order mark that a passphrase file may have had. So a user can also type a passphrase that
@@ -148,7 +150,7 @@ def spellings(phrase: str) -> tuple[bytes, ...]:
 
 
 def _check_not_empty(passphrase: bytes | str) -> None:
-    # A box encrypted with an empty passphrase would look protected, but anyone could open it.
+    # A secret encrypted with an empty passphrase would look protected, but anyone could decrypt it.
     if not passphrase:
         raise PassphraseError(
             "the passphrase is empty: give one, or choose explicitly to have none"

@@ -7,10 +7,10 @@ Days count from 1970-01-01 in UTC. HKDF is HKDF-SHA256 (RFC 5869) without a salt
     private key   `keys.derive` of seed(d), info "CipherMQ/2 scheduled key" | 0 | u8 suite
     check         HKDF(seed(d), info "CipherMQ/2 seed check" | 0 | u8 suite | u32 d), 16 bytes
 
-A seed gives the keys of its day and of all later days. So all copies of an identity have the same
-keys without exchanging a message, and replacing a seed with a later one deletes the earlier keys. A
-rotation schedule only chooses the days whose keys are registered, so the schedule can change at any
-time.
+The seed of a day yields the keys of that day and of all later days. So all copies of an identity
+derive the same keys without exchanging a message, and replacing a seed with a later one destroys
+the earlier keys. A key rotation schedule only chooses the days whose keys are registered at the
+broker, so the schedule can change at any time.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class KeySeed:
 
     @classmethod
     def of_key(cls, key: FileOpener) -> KeySeed:
-        """Derive the seed of day 0 from a private key. Each copy of the key gives this seed."""
+        """Derive the seed of day 0 from a private key. The same key always gives the same seed."""
         return cls(key.suite, 0, _derive(key.private_bytes(), _FIRST_LABEL + bytes([key.suite])))
 
     def advanced_to(self, day: int) -> KeySeed:

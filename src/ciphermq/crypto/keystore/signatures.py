@@ -52,7 +52,10 @@ def verifies(key: ec.EllipticCurvePublicKey, signature: bytes, data: bytes) -> b
 
 
 def canonical(signature: bytes, curve: ec.EllipticCurve) -> bytes:
-    """Return `signature` with the lower of its two possible `s`. Raises `ValueError` unless DER."""
+    """Return the DER `signature` with the lower of its two valid values of `s`.
+
+    Raises `ValueError` if `signature` is not DER.
+    """
     r, s = decode_dss_signature(signature)
     return encode_dss_signature(r, min(s, curve.group_order - s))
 

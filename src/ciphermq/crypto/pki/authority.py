@@ -63,7 +63,7 @@ MOST_DAYS: Final = limits.CA_LIFETIME // limits.DAY
 
 
 class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The owner's choices for everything that a CA issues.
+    """The operator's settings for the certificates and CRLs that a CA issues.
 
     Unknown fields in the file are ignored, because a later release may have added them.
     """
@@ -71,8 +71,9 @@ class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
     list_days: Annotated[int, msgspec.Meta(ge=0, le=MOST_DAYS)] = 0
     """How many days a CRL is valid, or 0 to keep it valid as long as the issued certificates."""
     old_usage: bool = False
-    """Whether signing certificates get `names.OLD_SIGNING_USAGE` instead of `names.SIGNING_USAGE`.
-    Every release of CipherMQ 2 knows the old usage, but programs in Go can read only the new one.
+    """Whether clients' certificates get the extended key usage `names.OLD_SIGNING_USAGE` instead of
+    `names.SIGNING_USAGE`. Every release of CipherMQ 2 knows the old identifier, but programs in Go
+    can read only the new one.
     """
 
     @classmethod
@@ -82,8 +83,8 @@ class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
         try:
             return msgspec.json.decode(path.read_bytes(), type=cls)
         except FileNotFoundError:
-            # A CA without this file was made by an older release, so its clients may know only the
-            # old signing usage.
+            # A CA without policy.json was made by an older release. Its clients may be old too, and
+            # recognise only the old identifier of the key usage for signing.
             return cls(old_usage=True)
         except (OSError, *UNDECODABLE) as error:
             raise AuthorityError(f"{path} can't be read: {error}") from error
@@ -142,7 +143,8 @@ class CaDirectory:
     def newest_crl(self) -> Iterator[RevocationList]:
         """Lock the CA and yield its newest CRL. No other CRL can be issued until the block ends.
 
-        Commands that copy the CRL use this. Raises the same errors as `revocation_list`.
+        Commands that copy the CRL elsewhere use this, so that no newer CRL appears while they copy.
+        Raises the same errors as `revocation_list`.
         """
         with self._locked():
             yield self.revocation_list()
@@ -152,7 +154,7 @@ class CaDirectory:
 
     @property
     def policy(self) -> Policy:
-        """The owner's choices for everything that the CA issues."""
+        """The operator's settings for the certificates and CRLs that the CA issues."""
         return Policy.read(self.path)
 
     def choose(self, policy: Policy) -> None:
@@ -165,9 +167,9 @@ class CaDirectory:
         return Enrolment.read(self.path)
 
     def enrol(self, change: Callable[[Enrolment], Enrolment]) -> Enrolment:
-        """Apply `change` to the enrolment, store the result and return it.
+        """Apply `change` to the settings for automatic renewal, store the result and return it.
 
-        Clients learn from the next CRL whether the CA renews certificates.
+        This issues no CRL. Clients learn only from the next CRL whether the CA renews certificates.
         """
         with self._locked():
             new = change(self.enrolment)
@@ -175,7 +177,7 @@ class CaDirectory:
         return new
 
     def is_enrolled(self, certificate: x509.Certificate) -> bool:
-        """Return whether the certificate's holder is enrolled for self-renewal."""
+        """Return whether the operator has switched on automatic renewal for this certificate."""
         own, enrolment = issued_as(certificate), self.enrolment
         if own.is_client:
             return own.name in enrolment.clients
@@ -218,8 +220,8 @@ class CaDirectory:
     def newest(self, name: str, *, only_connects: bool = False) -> Issued | None:
         """Return the last certificate of client `name`, or None if it is revoked or there is none.
 
-        With `only_connects`, consider only the client's TLS-only certificates. Otherwise consider
-        only its other certificates.
+        A client may have a second certificate that is only for TLS and can't sign. With
+        `only_connects`, consider only certificates of that kind. Otherwise ignore them.
         """
         revoked = self.revocation_list().serials
         for item in reversed(self.issued_to(name)):
@@ -228,7 +230,7 @@ class CaDirectory:
         return None
 
     def newest_of_all(self) -> list[Issued]:
-        """Return the `newest` certificate of each client that has one, sorted by name."""
+        """Return each client's last signing certificate, unless it is revoked, sorted by name."""
         return [item for name in self._issued.clients() if (item := self.newest(name))]
 
 
@@ -277,11 +279,12 @@ class Authority(CaDirectory):
         now_ms: int,
         cost: Cost = STRONG,
     ) -> Authority:
-        """Make a CA directory like `create`, but for an existing CA that has never issued a CRL.
+        """Make a CA directory like `create`, but import an existing CA's certificate and key.
 
-        The new directory has no record of the certificates that the CA issued before, so their
-        names can be issued again. Raises `AuthorityError` if `key` does not belong to
-        `certificate`, and `CertificateError` if `certificate` is not a CA's.
+        The CA must never have issued a CRL. The new directory has no record of the certificates
+        that the CA issued before, so their names can be issued again. Raises `AuthorityError` if
+        `key` does not belong to `certificate`, and `CertificateError` if `certificate` is not a
+        CA's.
         """
         if key.public_key() != certificate.public_key():
             raise AuthorityError(
@@ -303,8 +306,9 @@ class Authority(CaDirectory):
         *,
         new: bool,
     ) -> Authority:
-        # Only a new CA asks clients to put the CRL's number into each batch. An adopted CA may have
-        # older receivers, which would pass that header on to the application.
+        # A CRL can ask clients to put its number into a header of each batch. Only a newly created
+        # CA does that by default. An imported CA may have receivers of older releases, which would
+        # pass that header on to the application.
         issuer = profiles.Issuer(certificate, key)
         first = profiles.revocation_list(issuer, 1, (), now_ms, number_in_batches=new)
         with disk.new_directory(path) as directory:
@@ -334,8 +338,8 @@ class Authority(CaDirectory):
     ) -> x509.Certificate:
         """Issue a client's certificate.
 
-        `lifetime` is in seconds. It defaults to a year, or to the enrolment's lifetime if the
-        client is enrolled.
+        `lifetime` is in seconds. It defaults to a year. If the client is enrolled for automatic
+        renewal, it defaults to the lifetime that the operator has set for such clients.
 
         With `only_connects`, issue a second certificate for the same name, which is only for TLS
         and can't sign. Clients need one if their signing key is stored where TLS can't use it. The
@@ -399,7 +403,7 @@ class Authority(CaDirectory):
             return self.keep(issued, now_ms)
 
     def successor(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
-        """Sign the renewal of an enrolled holder's certificate.
+        """Sign a renewal of `certificate`, whose holder is enrolled for automatic renewal.
 
         The caller must store the result with `keep`.
         """
@@ -407,7 +411,7 @@ class Authority(CaDirectory):
         return profiles.successor(self._issuer, certificate, now_ms, lifetime)
 
     def agent_certificate(self, public_key: _PublicKey, now_ms: int) -> x509.Certificate:
-        """Sign the certificate with which one run of ``ciphermq ca renew`` connects.
+        """Sign the certificate with which one run of ``ciphermq ca renew`` connects to the broker.
 
         The certificate is not stored, because it is valid for an hour and its key is discarded when
         the run ends.
@@ -438,8 +442,9 @@ class Authority(CaDirectory):
         now_ms: int,
         replace: bool = False,
     ) -> x509.Certificate:
-        """Issue the TLS-only certificate that `companion` asks for, once `request` is signed.
+        """Issue a client's second, TLS-only certificate, which the request `companion` asks for.
 
+        `request` is the request for the client's signing certificate, which must already be issued.
         Raises `CertificateError` if `request` does not name the key of `companion`, and
         `AuthorityError` if the client has no certificate for the key of `request`.
         """
@@ -462,8 +467,8 @@ class Authority(CaDirectory):
     ) -> RevocationList:
         """Issue the next CRL, with the last CRL's entries and the serial numbers in `revoke`.
 
-        `number_in_batches` says whether the CRL has the extension `names.NUMBER_IN_BATCHES`. None
-        keeps the last CRL's setting.
+        `number_in_batches` says whether the CRL asks clients to put its number into each batch (see
+        `names.NUMBER_IN_BATCHES`). None keeps the last CRL's setting.
 
         Existing entries keep their date. They also keep their reason, unless the new reason is
         keyCompromise. The CRL is completely written and synced when this returns.
@@ -529,7 +534,10 @@ class Authority(CaDirectory):
         return max(now_ms + CRL_LIFETIME * 1000, covers_ms, self._issued.last_end_ms())
 
     def _check_key_not_revoked(self, name: str, public_key: _PublicKey) -> None:
-        """Raise `AuthorityError` if the key, or each of its certificates for `name`, is revoked."""
+        """Raise `AuthorityError` if the key, or every certificate for it, is revoked.
+
+        Only the certificates of the client `name` count for the second case.
+        """
         serials = {
             item.certificate.serial_number
             for item in self.issued_to(name)
@@ -545,13 +553,15 @@ class Authority(CaDirectory):
 
     def keep(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
         """Store a new certificate in ``issued/``. The caller must hold the CA's lock."""
-        # Renew the CRL before storing the certificate. If the command is stopped in between, the
-        # only effect is a CRL that is valid for longer than necessary.
+        # If the CRL would expire before this certificate, issue a new CRL first, and store the
+        # certificate afterwards. If the command is stopped in between, the only effect is a CRL
+        # that is valid for longer than necessary.
         end_ms = needed_ms = dates.to_ms(certificate.not_valid_after_utc)
         if days := self.policy.list_days:
-            # With a fixed lifetime, a CRL may expire before any certificate does. Each new CRL must
-            # reach all identities, so issue one only when a tenth of that lifetime has passed, not
-            # for every certificate.
+            # The operator has set a fixed lifetime for CRLs, so even a new CRL may expire before
+            # the certificate does. Each new CRL must be distributed to all identities. So don't
+            # issue one for every certificate, but only when a tenth of the last CRL's lifetime has
+            # passed.
             needed_ms = min(end_ms, now_ms + days * dates.DAY_MS * 9 // 10)
         if self.revocation_list().next_update_ms < needed_ms:
             self._next_crl(now_ms, covers_ms=end_ms)
@@ -560,9 +570,10 @@ class Authority(CaDirectory):
 
 
 def _add_entry(entries: dict[int, x509.RevokedCertificate], new: x509.RevokedCertificate) -> None:
-    """Add `new` to `entries`. An existing entry only changes if the new reason is keyCompromise.
+    """Add the CRL entry `new` to `entries`, or update an existing entry to keyCompromise.
 
-    That happens when a theft is noticed after the certificate was revoked for another reason.
+    An existing entry changes in no other way. The update is needed when a key's theft is noticed
+    after its certificate was revoked for another reason.
     """
     serial, stolen = new.serial_number, x509.ReasonFlags.key_compromise
     old = entries.setdefault(serial, new)
@@ -597,14 +608,15 @@ def load_companion(data: bytes) -> x509.CertificateSigningRequest | None:
 def check_companion(
     request: x509.CertificateSigningRequest, companion: x509.CertificateSigningRequest
 ) -> tuple[str, _PublicKey]:
-    """Check that `request` names the key of `companion`, and return the client id and that key.
+    """Check that a client's two requests belong together. Return its id and its TLS-only key.
 
-    Raises `CertificateError` if the two requests don't belong together. Without this check,
-    somebody who forwards the file could put their own key beside a genuine request, and then
-    connect as the client.
+    `request` asks for the signing certificate, and must name the key of `companion`, which asks for
+    the TLS-only certificate. Raises `CertificateError` if it doesn't. Without this check, somebody
+    who forwards the file could put their own key beside a genuine request, and then connect as the
+    client.
     """
-    # Verify the signature of `request` first. Otherwise somebody could have replaced the digest by
-    # which it names its companion's key.
+    # `request` contains a digest of the key of `companion`. Verify the signature of `request`
+    # first, or somebody could have replaced that digest.
     request_key(request)
     name, key = names.request_name(request), request_key(companion)
     if names.request_name(companion) != name or companion_named(request) != key_digest(key):
@@ -616,7 +628,7 @@ def check_companion(
 
 
 def companion_named(request: x509.CertificateSigningRequest) -> str | None:
-    """Return the digest of the second, TLS-only key that `request` names, if it names one."""
+    """Return the digest of the client's second, TLS-only key from `request`, or None if absent."""
     try:
         return request.attributes.get_attribute_for_oid(names.COMPANION).value.decode()
     except (x509.AttributeNotFound, *names.UNREADABLE):
@@ -624,7 +636,7 @@ def companion_named(request: x509.CertificateSigningRequest) -> str | None:
 
 
 def key_digest(key: _PublicKey) -> str:
-    """Return the digest by which a request names the key of its companion request."""
+    """Return the digest by which a certificate request names the client's second, TLS-only key."""
     return key_sha256(key).hex()
 
 
@@ -650,6 +662,6 @@ def request_key(request: x509.CertificateSigningRequest) -> _PublicKey:
 def key_beneath(directory: Path) -> Path | None:
     """Return the path of a CA's private key anywhere below `directory`, or None if there is none.
 
-    A broker's directory must not contain one.
+    Callers use this to check that a broker's directory contains no CA key.
     """
     return next(directory.rglob(KEY), None)

@@ -28,16 +28,18 @@ def in_use(path: Path, now_ms: int) -> Path:
 
 
 def replace(path: Path, new: x509.Certificate) -> None:
-    """Write `new` to `path`, and keep the replaced certificate as the former one.
+    """Write `new` to `path`, and keep the replaced certificate as a fallback.
 
-    The replaced certificate is kept only if it has the same holder. Raises `OSError`.
+    The replaced certificate is kept only if it has the same issuer, names and key as `new`. Raises
+    `OSError`.
     """
     present, former = _read(path), _read(_former_path(path))
     if present is not None and present != new and holder_of(present) == holder_of(new):
         begin_ms, end_ms = dates.validity_ms(present)
         served_ms = dates.validity_ms(new)[0] - begin_ms
-        # If a wrong clock causes two renewals in quick succession, the former certificate is the
-        # only valid one. So a certificate replaces it only after having been in use for a while.
+        # A wrong clock can cause two renewals in quick succession, and both new certificates are
+        # then dated in the future. The existing fallback is the only valid certificate in that
+        # case. So replace the fallback only with a certificate that has been in use for a while.
         has_served = served_ms >= min(dates.DAY_MS, (end_ms - begin_ms) // 4)
         if has_served or former is None or holder_of(former) != holder_of(new):
             _write(_former_path(path), present)
@@ -63,7 +65,7 @@ def _former_path(path: Path) -> Path:
 def _read(path: Path) -> x509.Certificate | None:
     """Return the certificate in `path`, or None if the file is missing or unusable.
 
-    The code that uses the certificate reports that fault.
+    No error is raised here, because the code that loads the certificate for use reports it.
     """
     try:
         return names.readable(x509.load_pem_x509_certificate(path.read_bytes()))

@@ -1,8 +1,8 @@
 """Reads CRLs and checks their signature, dates and scope.
 
 An unusable CRL is the fault of the machine that has it, not of the certificate that is checked. So
-this module raises `RevocationListStale` or `ClockWrong`, which stop a receiver and leave its queue
-alone. Any other error would send good batches to the dead letters.
+this module raises `RevocationListStale` or `ClockWrong`, which stop a receiver and leave its
+messages in the queue. An error that blamed the sender would turn good batches into dead letters.
 """
 
 from __future__ import annotations
@@ -55,12 +55,13 @@ class RevocationList:
             CA does not renew certificates on request.
             """
             self.renews_early = any(each.oid == names.EARLY_RENEWAL for each in crl.extensions)
-            """Whether the CA accepts renewal requests early enough for clients that run only
-            weekly.
+            """Whether the CA accepts a renewal request before the last third of a certificate's
+            lifetime. Clients that run only weekly need that.
             """
             self.points = _points(crl)
-            """The distribution points that this CRL is restricted to, or an empty set if it is
-            unrestricted. A restricted CRL covers only certificates that name one of its points.
+            """The URIs of the distribution points to which this CRL is restricted, or an empty set
+            if it is unrestricted. A restricted CRL covers only the certificates that name one of
+            these URIs.
             """
             self.serials = frozenset(entry.serial_number for entry in crl)
             this_update, next_update = crl.last_update_utc, crl.next_update_utc
@@ -77,28 +78,32 @@ class RevocationList:
         self.next_update_ms = dates.to_ms(next_update)
 
         self.set_aside: tuple[RevocationList, ...] = ()
-        """Other CRLs of this CA that are not in use, but whose revocations are included in
-        `serials`. `crl_merge` explains when a CRL is set aside.
+        """Other CRLs of this CA that are kept but not in use, for example because they are dated in
+        the future. Their revocations count too, and are included in `serials`. See `crl_merge` for
+        the rules.
         """
         self._alone: RevocationList | None = None
 
     @property
     def parts(self) -> tuple[RevocationList, ...]:
-        """This CRL as its CA signed it, followed by the CRLs in `set_aside`."""
+        """This CRL as its CA signed it, followed by the unused CRLs that are kept with it."""
         return (self._alone or self, *self.set_aside)
 
     @property
     def ders(self) -> list[bytes]:
-        """The DER encoding of each CRL in `parts`."""
+        """The DER encodings of this CRL and of the unused CRLs that are kept with it."""
         return [part.der for part in self.parts]
 
     @property
     def latest(self) -> RevocationList:
-        """The CRL in `parts` with the highest number."""
+        """The CRL with the highest number, among this one and the unused CRLs kept with it."""
         return max(self.parts, key=lambda part: part.number)
 
     def joined(self, set_aside: Sequence[RevocationList]) -> RevocationList:
-        """Return this CRL with the revocations of `set_aside` added. Only for `crl_merge`."""
+        """Return a copy of this CRL that also has the revocations of the CRLs in `set_aside`.
+
+        Only `crl_merge` should call this.
+        """
         if not set_aside:
             return self
         both = copy(self)
@@ -174,9 +179,10 @@ def _points(crl: x509.CertificateRevocationList) -> frozenset[str]:
 
 
 def _has_all_clients(found: x509.ExtensionType) -> bool:
-    """Return whether `found` is an issuing distribution point that still covers all clients.
+    """Return whether the extension `found` is an issuing distribution point that is harmless.
 
-    That is so if the extension only names the CRL's address, or only excludes CAs' certificates.
+    Such an extension can restrict a CRL to some certificates or reasons. It is harmless if it only
+    names the CRL's address, or only excludes CAs' certificates.
     """
     return isinstance(found, x509.IssuingDistributionPoint) and not (
         found.only_contains_ca_certs

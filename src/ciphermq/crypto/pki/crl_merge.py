@@ -1,4 +1,4 @@
-"""Decides which CRL of each CA to use, and which other CRLs' revocations count too. Does no I/O.
+"""Decides which CRL of each CA to use, and which other CRLs add revocations. Does no I/O.
 
 Clients, brokers and ZeroMQ contexts get CRLs from files, caches, peers and a database. Each reads
 them, calls `merge`, and stores the result. For each CA:
@@ -26,12 +26,12 @@ from ciphermq.crypto.pki.crl import RevocationList
 def merge(
     used: Iterable[RevocationList], arrived: Iterable[RevocationList], now_ms: int
 ) -> tuple[RevocationList, ...]:
-    """Return the CRL to use for each CA, joined with the CRLs that are set aside.
+    """Return the CRL to use for each CA, together with the unused CRLs that are kept with it.
 
     `used` are CRLs that have been in use on this machine, and `arrived` are any others. Both may
-    contain earlier results of this function, which is how a CRL that was set aside comes into use
-    once its date has come. If nothing changes for a CA, the result contains the same object as
-    `used`.
+    contain earlier results of this function. That is how a kept CRL that was dated in the future
+    comes into use once its date has come. If nothing changes for a CA, the result contains the same
+    object as `used`.
     """
     used = list(used)
     lowest = {ca: max(crl.number for crl in crls) for ca, crls in _by_ca(used).items()}
@@ -58,7 +58,7 @@ def _merge_one(crls: Sequence[RevocationList], lowest: int, now_ms: int) -> Revo
 def revoking_more(in_use: RevocationList, others: Iterable[RevocationList]) -> list[RevocationList]:
     """Return the CRLs in `others` that add revocations to `in_use`, newest first.
 
-    Only CRLs of the same CA whose number is not lower count.
+    Only CRLs from the same CA as `in_use` count, and only if their number is not lower.
     """
     own = (crl for crl in others if crl.issuer_sha256 == in_use.issuer_sha256)
     return _adding_to(in_use, (crl for crl in own if crl.number >= in_use.number))
@@ -85,8 +85,8 @@ def _adding_to(first: RevocationList, crls: Iterable[RevocationList]) -> list[Re
 def _recency(crl: RevocationList) -> tuple[int, ...]:
     """Return a sort key that puts newer CRLs last.
 
-    Dates have only whole seconds, so CRLs can tie. Their entries break the tie, in the same way on
-    each server of a cluster.
+    A CRL's date has only whole seconds, so two CRLs can have the same number and date. Their
+    entries then decide the order, so that every server of a cluster chooses the same CRL.
     """
     return crl.number, crl.this_update_ms, len(crl.serials), hash(crl.serials)
 

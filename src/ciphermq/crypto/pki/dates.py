@@ -13,13 +13,13 @@ CERTIFICATE_WARNING: Final = 30 * limits.DAY  # limit
 """How long before a certificate's expiry the warnings begin."""
 
 CA_WARNING: Final = 180 * limits.DAY  # limit
-"""How long before a CA's expiry the warnings begin. Replacing a CA takes longer than replacing a
-certificate.
+"""How long before a CA expires the warnings begin. This is earlier than for other certificates,
+because replacing a CA takes longer.
 """
 
 CRL_WARNING: Final = 10 * limits.DAY  # limit
-"""How long before a CRL's expiry the warnings begin. For a CRL that is valid for only a few days,
-they begin in the last third of its lifetime.
+"""How long before a CRL expires the warnings begin. For a short-lived CRL, the warnings begin only
+in the last third of its lifetime.
 """
 
 
@@ -54,16 +54,16 @@ def to_text(ms: int) -> str:
 def certificate_warning(certificate: x509.Certificate, what: str, now_ms: int) -> str | None:
     """Return a warning if `certificate` expires soon or has expired, else None.
 
-    The warning calls the certificate `what`. Programs renew a certificate that lasts only hours or
-    days when a third of its lifetime is left. So its warnings begin only in the last quarter, when
-    that renewal must have failed.
+    `what` names the certificate in the warning. A short-lived certificate is renewed automatically
+    when a third of its lifetime is left. So the warnings for such a certificate begin only in the
+    last quarter of its lifetime, when that renewal must have failed.
     """
     begin_ms, end_ms = validity_ms(certificate)
     return ending(what, end_ms, certificate_notice_ms(begin_ms, end_ms), now_ms)
 
 
 def certificate_notice_ms(begin_ms: int, end_ms: int) -> int:
-    """Return how long before its expiry the warnings begin for a certificate with these dates."""
+    """Return how long before expiry to start warning, for a certificate with these dates."""
     return min(CERTIFICATE_WARNING * 1000, (end_ms - begin_ms) // 4)
 
 
@@ -82,7 +82,7 @@ def ca_warning(certificate: x509.Certificate, now_ms: int) -> str | None:
 
 
 def crl_notice_ms(begin_ms: int, end_ms: int) -> int:
-    """Return how long before its expiry the warnings begin for a CRL with these dates."""
+    """Return how long before expiry to start warning, for a CRL with these dates."""
     return min(CRL_WARNING * 1000, (end_ms - begin_ms) // 3)
 
 

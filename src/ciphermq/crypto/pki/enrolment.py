@@ -1,7 +1,7 @@
-"""The CA's ``renewal.json``: whose certificates renew themselves, and for how long.
+"""Stores which clients and servers are *enrolled*: their certificates renew automatically.
 
-These settings are not in ``policy.json``, because an older release drops unknown fields when it
-rewrites that file.
+The settings are in the CA's ``renewal.json``. They are not in ``policy.json``, because an older
+release drops unknown fields when it rewrites that file.
 """
 
 from __future__ import annotations
@@ -20,21 +20,26 @@ from ciphermq.errors import AuthorityError
 ENROLMENT: Final = "renewal.json"
 
 RENEWAL_GRACE: Final = 30 * limits.DAY  # limit
-"""How long after its expiry `ciphermq ca renew --recover` can renew a certificate, unless the
-operator chooses another time."""
+"""The default grace period: for how long after a certificate has expired
+`ciphermq ca renew --recover` can still renew it.
+"""
 
 MOST_DAYS: Final = limits.CERTIFICATE_LIFETIME // limits.DAY
-"""The upper limit, in days, for both the certificates' lifetime and the grace period."""
+"""The highest value, in days, that an operator can set for the lifetime of automatically renewed
+certificates, and for the grace period after their expiry.
+"""
 
 
 class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The operator's choices for self-renewal."""
+    """The operator's settings for automatic renewal, including who is enrolled for it."""
 
     clients: tuple[str, ...] = ()
     hosts: tuple[str, ...] = ()
-    """The enrolled host names and addresses. A server is enrolled if all of its own are listed."""
+    """The host names and addresses that are enrolled for automatic renewal. A server is enrolled if
+    all the hosts in its certificate are listed.
+    """
     days: Annotated[int, msgspec.Meta(ge=1, le=MOST_DAYS)] = MOST_DAYS
-    """The lifetime, in days, of the certificates of enrolled clients and servers."""
+    """The lifetime, in days, of the certificates that are renewed automatically."""
     grace_days: Annotated[int, msgspec.Meta(ge=0, le=MOST_DAYS)] = RENEWAL_GRACE // limits.DAY
     recovered_ms: int = 0
     """When the operator last ran ``ca renew --recover``."""
@@ -56,11 +61,14 @@ class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def active(self) -> bool:
-        """Whether anybody is enrolled."""
+        """Whether any client or server is enrolled for automatic renewal."""
         return bool(self.clients or self.hosts)
 
     def has_server(self, hosts: Iterable[str]) -> bool:
-        """Return whether a server is enrolled. `hosts` are spelt as by `names.server_hosts`."""
+        """Return whether a server with these `hosts` is enrolled for automatic renewal.
+
+        `hosts` must be in the form that `names.server_hosts` returns.
+        """
         wanted = {host.lower() for host in hosts}
         return bool(wanted) and wanted <= {host.lower() for host in self.hosts}
 
@@ -69,10 +77,10 @@ class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.days * limits.DAY if enrolled else limits.CERTIFICATE_LIFETIME
 
     def recovers(self, expired_ms: int) -> bool:
-        """Return whether the last ``ca renew --recover`` covers an expiry at `expired_ms`.
+        """Return whether ``ca renew --recover`` lets a certificate with this expiry be renewed.
 
-        A recovery also covers certificates that expire during the following day. A client that
-        could not connect because the broker's certificate had expired may itself expire before the
-        renewal timer next runs.
+        That command also covers the certificates that expire within a day after it has run. The
+        reason is that a client may have been unable to connect because the broker's certificate had
+        expired. Its own certificate may then expire before the next scheduled ``ca renew``.
         """
         return expired_ms <= self.recovered_ms + dates.DAY_MS

@@ -1,8 +1,8 @@
 """Handles certificates that a CA signed but has no record of, after a restore from a backup.
 
 The CA learns of these certificates from the broker, which is not trusted and could present any
-certificate. So they can only lead to further revocations. The CA renews none of them until its
-operator has certified their key again.
+certificate. So the CA uses them only to revoke more, never to grant anything. It renews none of
+them until its operator has certified their key again.
 """
 
 from __future__ import annotations
@@ -21,10 +21,14 @@ from ciphermq.crypto.pki.renewing import history_of, is_known, name_of
 def revoke_for_revoked_keys(
     authority: Authority, shown: Iterable[x509.Certificate], now_ms: int
 ) -> list[x509.Certificate]:
-    """Revoke the certificates in `shown` that this CA signed for a revoked key, and return them."""
+    """Revoke the certificates in `shown` that this CA signed for a revoked key, and return them.
+
+    `shown` are the certificates that the broker has presented.
+    """
     shown, revoked = dict.fromkeys(shown), authority.revocation_list().serials
-    # If a key was both certified and revoked after the backup, the CA knows only the serial number
-    # on the CRL. Store the certificate, so that the CA knows the key too.
+    # A certificate may have been both issued and revoked after the backup was made. The restored CA
+    # then knows only its serial number, from the CRL. Store the certificate, so that the CA knows
+    # its key too.
     unrecorded = revoked - authority.issued_serials()
     for each in shown:
         if each.serial_number in unrecorded and names.issued_by(each, authority.certificate):
@@ -49,7 +53,7 @@ def revoke_for_revoked_keys(
 def needing_renewal_by_hand(
     authority: CaDirectory, shown: Iterable[x509.Certificate], now_ms: int
 ) -> list[x509.Certificate]:
-    """Return the valid certificates in `shown` that the CA would refuse to renew as unknown."""
+    """Return the valid certificates in `shown` that the CA won't renew, for lack of a record."""
     known = authority.issued_serials() | authority.revocation_list().serials
     return [
         each
@@ -64,11 +68,11 @@ def needing_renewal_by_hand(
 def may_have_been_renewed(
     authority: CaDirectory, certificates: Iterable[Issued], now_ms: int
 ) -> list[str]:
-    """Return the names of the holders of `certificates` whose recorded certificate is due.
+    """Return the names of the holders whose certificates may have been renewed unrecorded.
 
-    If a holder's last recorded certificate is due for renewal, the timer may have renewed it after
-    the last backup. A CA can't tell that it was restored, only that it has no record of a renewal
-    that was due.
+    These are the holders of `certificates` whose last recorded certificate is due for renewal. If
+    the CA was restored from a backup, ``ca renew`` may have renewed such a certificate after the
+    backup was made. The CA can't tell whether it was restored, so this is only a suspicion.
     """
     last = {name_of(each.certificate): each for each in certificates}
     return [

@@ -1,13 +1,13 @@
-"""The certificates that a CA has issued, and an index of their names.
+"""Stores the certificates that a CA has issued, with an index by client.
 
 The directory ``issued/`` contains a file for each certificate, which never changes. Reading ten
 thousand of these files takes seconds, and the CA must know which certificates a name has before it
 issues another. So ``issued.index`` contains a line of JSON for each certificate: file name, client,
 and expiry.
 
-The index is only a cache. A file can lack its line, because an older release wrote the file or the
-machine crashed. Such a file is read directly, and its line is added when the next certificate is
-issued. A line without a file is ignored.
+The index is only a cache. A certificate's file can lack a line in the index, because an older
+release wrote the file or the machine crashed. Such a file is read directly, and its line is added
+when the next certificate is issued. A line whose file is missing is ignored.
 """
 
 from __future__ import annotations
@@ -110,7 +110,8 @@ class IssuedCertificates:
     def _serial(self, name: str) -> int:
         if found := _FILE_NAME.fullmatch(name):
             return int(found[1], 16)
-        # The CA did not name this file, so the serial number must be read from its content.
+        # The file's name doesn't follow the CA's pattern, so read the serial number from the
+        # certificate.
         return self._read(name).certificate.serial_number
 
     def clients(self) -> list[str]:
@@ -130,7 +131,8 @@ class IssuedCertificates:
         text = certificate.public_bytes(Encoding.PEM)
         disk.write_file(self._directory / name, text, mode=disk.PUBLIC)
         self._register(_line_of(name, issued_as(certificate)))
-        # Each line begins with its newline, so that a line torn by a crash can't spoil the next.
+        # Write the newline before each line, not after it. If a crash leaves a line incomplete, the
+        # next line then still starts on its own.
         lines = b"".join(b"\n" + msgspec.json.encode(entry) for entry in self._without_line)
         with suppress(OSError):
             descriptor = ownership.open_file(
@@ -143,9 +145,10 @@ class IssuedCertificates:
 
     def _refresh(self) -> None:
         """Reload the index if other processes have issued certificates since the last call."""
-        # Two values reveal a change. The index grows with each certificate that this release
-        # issues, however quickly they follow each other. Older releases don't write the index, but
-        # their certificates change the directory's modification time.
+        # `_state` has two values, because neither reveals every change. The index's size grows with
+        # each certificate that this release issues, even if they follow each other too quickly to
+        # change a modification time. Older releases don't write the index, but their certificates
+        # change the directory's modification time.
         state = self._state()
         if state is not None and state == self._seen:
             return
@@ -163,7 +166,7 @@ class IssuedCertificates:
         if not has_line:
             self._without_line.append(entry)
         number = entry.file.partition("-")[0]
-        if number.isdecimal():  # a file that the CA did not name may have no number
+        if number.isdecimal():  # a file that somebody else has named may have no number
             self._last = int(number)
 
     def _state(self) -> tuple[int, int] | None:
@@ -176,7 +179,7 @@ class IssuedCertificates:
         found = {}
         with suppress(OSError):
             for line in self._index.read_bytes().splitlines():
-                # After a power failure, a line may be torn.
+                # A power failure may have left a line incomplete. Skip such a line.
                 with suppress(*UNDECODABLE):
                     entry = _decode(line)
                     found[entry.file] = entry
@@ -193,7 +196,7 @@ class IssuedCertificates:
 def _certificates(directory: Path) -> list[str]:
     """Return the names of the certificate files in `directory`, in the order of their numbers."""
     try:
-        # Making a `Path` for each file would take four times as long.
+        # `Path.iterdir` makes a `Path` for each file, and would take four times as long.
         found = os.listdir(directory)  # noqa: PTH208
     except FileNotFoundError:
         return []

@@ -1,4 +1,4 @@
-"""Reads from a certificate the client id of its holder, and what its key may do.
+"""Reads a client's id from its certificate, and what the certificate's key may be used for.
 
 A client's certificate has one CN, the client id. If it also has a URI ``ciphermq:NAME`` among its
 alternative names, both must agree. Certificates from other CAs may have a CN that is not a client
@@ -28,14 +28,14 @@ SIGNING_USAGE: Final = x509.ObjectIdentifier(
 )
 """The extended key usage of keys that may sign CipherMQ batches and key records.
 
-The identifier is a UUID split into seven parts, under an arc of Microsoft's that needs no
-registration. The parts are small because programs in Go can't read an identifier that contains a
-number of 2³¹ or more, nor a certificate with such an identifier.
+The identifier is a UUID split into seven parts, under an OID arc that Microsoft provides for use
+without registration. The parts are small because programs in Go can't read an identifier that
+contains a number of 2³¹ or more, nor a certificate with such an identifier.
 """
 
 OLD_SIGNING_USAGE: Final = x509.ObjectIdentifier("2.25.272402170948052064726047398667311455824")
-"""The signing usage that older releases use and the only one that they know. It is the same UUID as
-in `SIGNING_USAGE`, written as a single number (ITU-T X.667).
+"""The older identifier of the key usage for signing, which is the only one that older releases
+know. It is the same UUID as in `SIGNING_USAGE`, written as a single number (ITU-T X.667).
 """
 
 _SIGNING_USAGES: Final = frozenset({SIGNING_USAGE, OLD_SIGNING_USAGE})
@@ -51,14 +51,14 @@ Because the setting is part of the CRL, it reaches every client and the broker c
 """
 
 NUMBERING: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.2")
-"""An extension of a CA's certificate that tells its clients to number their messages by default.
-Its value is NULL. The setting is kept here because older clients ignore an unknown extension, but
-would refuse an unknown key in ``identity.toml``.
+"""An extension of a CA's certificate that tells its clients to give their messages sequence numbers
+by default. Its value is NULL. The setting is in the certificate because older clients ignore an
+unknown extension, but would refuse an unknown key in ``identity.toml``.
 """
 
 SELF_RENEWAL: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.3")
-"""A CRL extension that says that the CA renews certificates on request. Its value, an INTEGER, is
-the grace period in days.
+"""A CRL extension that says that the CA renews certificates on request. Its value is an INTEGER:
+the number of days for which an expired certificate can still be renewed.
 """
 
 RENEWAL_AGENT_USAGE: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.4")
@@ -150,8 +150,9 @@ def client_id_of(certificate: x509.Certificate | bytes, *, usage_required: bool 
 def derived(name: str) -> str:
     """Derive a client id from a SPIFFE id or an e-mail address.
 
-    The id is the name's most descriptive part, followed by 24 digits of the whole name's SHA-256.
-    The hash keeps two different names from becoming the same client.
+    The id is the last path segment of the SPIFFE id, or the local part of the address, followed by
+    24 digits of the whole name's SHA-256. The hash keeps two different names from becoming the same
+    client.
     """
     part = name.partition("@")[0] if "@" in name else name.rpartition("/")[2]
     telling = re.sub(r"[^A-Za-z0-9._-]+", "-", part)[:_MAX_READABLE_PART].strip(".-") or "client"
@@ -183,11 +184,11 @@ def _id_from_alternative_names(certificate: x509.Certificate) -> str | None:
 
 
 def check_not_server(certificate: bytes, server: x509.Certificate) -> None:
-    """Raise `CertificateError` if a client's certificate shares a key or a host name with `server`.
+    """Raise `CertificateError` if a client's certificate shares a key or a host with `server`.
 
-    Certificates of CipherMQ 1.x have no extended key usage. So the server's own certificate could
-    be used to connect as the client ``localhost``, and a client with the server's name could pose
-    as the server.
+    Certificates of CipherMQ 1.x have no extended key usage that tells servers from clients. Without
+    this check, the server's own certificate could be used to connect as the client ``localhost``,
+    and a client with the server's name could pose as the server.
     """
     try:
         presented = load(certificate)
@@ -233,14 +234,14 @@ def only_connects(certificate: x509.Certificate) -> bool:
 
 
 def is_renewal_agent(certificate: x509.Certificate) -> bool:
-    """Return whether this is the certificate of a run of ``ciphermq ca renew``."""
+    """Return whether this is the certificate that ``ciphermq ca renew`` connects with."""
     return RENEWAL_AGENT_USAGE in (_extended_usages(certificate) or ())
 
 
 def same_usages(one: x509.Certificate, other: x509.Certificate) -> bool:
     """Return whether two certificates have the same extended key usages.
 
-    The old and the new signing usage count as equal.
+    `SIGNING_USAGE` and `OLD_SIGNING_USAGE` count as the same usage.
     """
 
     def allowed(certificate: x509.Certificate) -> set[x509.ObjectIdentifier]:

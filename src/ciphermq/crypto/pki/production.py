@@ -1,4 +1,4 @@
-"""Sets up a CA for ``ciphermq init --production``: short lifetimes, and self-renewal by default."""
+"""Sets up a CA for ``ciphermq init --production``: short lifetimes and automatic renewal."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from ciphermq.crypto.pki.authority import Authority, CaDirectory
 CERTIFICATE_DAYS: Final = 30
 CRL_DAYS: Final = 7
 
-# The marker is a separate file, because an older release drops unknown fields from policy.json and
-# refuses unknown fields in renewal.json.
+# A file with this name marks a CA as made for production. It is a separate file, because an older
+# release drops unknown fields from policy.json and refuses unknown fields in renewal.json.
 _MARKER: Final = "production"
 _EXPLANATION: Final = (
     b"While this file exists, new identities are enrolled and rotate their keys.\n"
@@ -23,7 +23,11 @@ _EXPLANATION: Final = (
 
 
 def switch_on(authority: Authority, hosts: Iterable[str], now_ms: int) -> None:
-    """Choose the short lifetimes, enrol the broker's `hosts`, and announce both in a new CRL."""
+    """Apply the production settings to a CA, and issue a CRL that announces automatic renewal.
+
+    CRLs then last `CRL_DAYS`, and automatically renewed certificates last `CERTIFICATE_DAYS`.
+    Automatic renewal is switched on for the broker's `hosts`.
+    """
     disk.write_file(authority.path / _MARKER, _EXPLANATION, mode=disk.PUBLIC)
     authority.choose(structs.replace(authority.policy, list_days=CRL_DAYS))
     authority.enrol(lambda old: structs.replace(old, days=CERTIFICATE_DAYS))
@@ -37,13 +41,16 @@ def is_on(authority: CaDirectory) -> bool:
 
 
 def enrol_hosts(authority: CaDirectory, hosts: Iterable[str]) -> None:
-    """Let the certificates of servers with these host names renew themselves."""
+    """Switch on automatic renewal for the certificates of servers with these host names."""
     spelt = {profiles.spell_host(host).lower() for host in hosts}
     authority.enrol(lambda old: structs.replace(old, hosts=tuple(sorted({*old.hosts, *spelt}))))
 
 
 def enrol_client(authority: CaDirectory, name: str) -> None:
-    """Enrol a new client. A client that already has a certificate stays as the operator set it."""
+    """Switch on automatic renewal for a new client.
+
+    A client that already has an unrevoked certificate keeps the operator's setting.
+    """
     if authority.newest(name) is None:
         authority.enrol(
             lambda old: structs.replace(old, clients=tuple(sorted({*old.clients, name})))

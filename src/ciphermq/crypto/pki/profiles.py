@@ -25,8 +25,8 @@ from ciphermq.errors import AuthorityError, UsageError
 
 CRL_LIFETIME: Final = limits.CERTIFICATE_LIFETIME + 30 * limits.DAY  # limit
 """The minimum lifetime of a CRL, unless the operator sets another. It is 30 days longer than a
-certificate's, so the CRL outlives every certificate issued within 30 days of it. An unattended
-deployment therefore works as long as its certificates do.
+certificate's lifetime, so a CRL outlives every certificate that is issued within 30 days after it.
+An unattended deployment therefore works as long as its certificates do.
 """
 
 
@@ -51,7 +51,7 @@ class Issuer(NamedTuple):
 
 
 def ca_certificate(key: ec.EllipticCurvePrivateKey, now_ms: int) -> x509.Certificate:
-    """Make a CA's self-signed certificate. Its name is random, so that CAs can't be confused."""
+    """Make a CA's self-signed certificate. Its name has a random part, to tell CAs apart."""
     subject = _name(_CA_NAME + secrets.token_hex(4))
     now = dates.from_ms(now_ms)
     builder = (
@@ -68,7 +68,7 @@ def ca_certificate(key: ec.EllipticCurvePrivateKey, now_ms: int) -> x509.Certifi
 
 
 def is_own_ca(certificate: x509.Certificate) -> bool:
-    """Return whether the certificate has the kind of name that `ca_certificate` gives a CA."""
+    """Return whether CipherMQ has made this CA, judging by the name in its certificate."""
     return certificate.subject.rfc4514_string().startswith(f"CN={_CA_NAME}")
 
 
@@ -120,7 +120,7 @@ def server_certificate(
 def agent_certificate(
     issuer: Issuer, public_key: ec.EllipticCurvePublicKey, now_ms: int
 ) -> x509.Certificate:
-    """Make the certificate for one run of ``ciphermq ca renew``. It can't sign."""
+    """Make the TLS-only certificate with which one run of ``ciphermq ca renew`` connects."""
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH, names.RENEWAL_AGENT_USAGE]
     return _end_entity(issuer, RENEWAL_AGENT, public_key, [], usages, now_ms, _AGENT_LIFETIME)
 
@@ -162,7 +162,8 @@ def revocation_list(
     end_ms = now_ms + CRL_LIFETIME * 1000 if end_ms is None else end_ms
     begin = dates.from_ms(now_ms) - _SKEW
     # Given two CRLs, OpenSSL uses the one with the later date, and dates have only whole seconds.
-    # So a CRL that quickly follows another is dated one second after it.
+    # If this CRL would be dated at or slightly before the previous one, date it one second after
+    # the previous one instead.
     if 0 <= last_ms - dates.to_ms(begin) < limits.CLOCK_SKEW * 500:
         begin = dates.from_ms(last_ms) + timedelta(seconds=1)
     builder = (
@@ -193,7 +194,7 @@ def revoked_entry(
     """Make an entry of a CRL."""
     builder = x509.RevokedCertificateBuilder().serial_number(serial)
     builder = builder.revocation_date(dates.from_ms(now_ms))
-    if reason is not x509.ReasonFlags.unspecified:  # RFC 5280 says to omit this reason
+    if reason is not x509.ReasonFlags.unspecified:  # RFC 5280 says to omit "unspecified"
         builder = builder.add_extension(x509.CRLReason(reason), critical=False)
     return builder.build()
 

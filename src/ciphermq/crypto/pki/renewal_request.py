@@ -1,4 +1,4 @@
-"""The signed request by which a client or server asks for a renewal, and the checks of the answer.
+"""Makes and parses signed requests for a certificate's renewal, and checks the CA's answers.
 
 ::
 
@@ -29,14 +29,15 @@ from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import CertificateError, IdentityError
 
 RENEWAL_REQUEST_LIFETIME: Final = 7 * limits.DAY  # limit
-"""How long a renewal request stays valid. A holder that is still waiting for an answer makes a new
-request every hour.
+"""How long a request to renew a certificate stays valid. A client or server that is still waiting
+for an answer makes a new request every hour.
 """
 
 EARLY_RENEWAL: Final = 15 * limits.DAY  # limit
-"""If its CA accepts early requests, a client asks for a renewal at least this long before its
-certificate expires, but never in the first half of the certificate's lifetime. So a program that
-runs weekly can ask in one run and get the answer in the next.
+"""How long before its certificate expires a client asks for a renewal, if its CA accepts early
+requests. A program that runs only weekly can then ask in one run and get the answer in the next.
+The client asks sooner if the last third of the lifetime begins sooner, and never asks in the first
+half of the lifetime.
 """
 
 MAX_REQUEST: Final = 2 * limits.MAX_CHAIN + 256
@@ -111,9 +112,10 @@ def make(signer: Signer, certificates: Sequence[x509.Certificate], now_ms: int) 
 
 
 def holder_of(certificate: x509.Certificate) -> str:
-    """Return a digest of the certificate's issuer, names and key, which all its renewals share.
+    """Return an id that a certificate shares with all its renewals.
 
-    Raises `CertificateError` if the certificate can't be read.
+    The id is a hash of the certificate's issuer, names and key. Raises `CertificateError` if the
+    certificate can't be read.
     """
     try:
         parts = [
@@ -132,7 +134,7 @@ def _extension(certificate: x509.Certificate, oid: x509.ObjectIdentifier) -> byt
 
 
 def due_ms(certificates: Sequence[x509.Certificate], *, early: bool = False) -> int:
-    """Return the time at which the first of `certificates` is due for renewal.
+    """Return the earliest time at which any of `certificates` is due for renewal.
 
     A certificate is due when the last third of its lifetime begins. With `early`, it is due
     `EARLY_RENEWAL` before its expiry if that is sooner, but not before half its lifetime is over.
@@ -145,7 +147,7 @@ def due_ms(certificates: Sequence[x509.Certificate], *, early: bool = False) -> 
 
 
 def renews_early(verifier: ChainVerifier, certificate: x509.Certificate) -> bool:
-    """Return whether the CRL of the certificate's CA says that the CA accepts early requests."""
+    """Return whether the certificate's CA accepts early renewal requests, as its CRL states."""
     crls = verifier.revocation_lists
     return any(crl.renews_early and crl.issuer.subject == certificate.issuer for crl in crls)
 
@@ -194,7 +196,8 @@ def check_answer(
         names.check_issued_by(new, verifier.authorities)
         if holder_of(new) != holder_of(old):
             raise CertificateError("the certificate is for another name or key")
-        # 2. It has the same usages. A certificate that can't sign would stop a sender.
+        # 2. The new certificate has the same key usages. If it could no longer sign, its holder
+        # could not send.
         if not names.same_usages(new, old):
             raise CertificateError("the certificate has other usages")
         # 3. It is valid now, and not revoked.
@@ -205,8 +208,9 @@ def check_answer(
                 f"{dates.to_text(end_ms)}, and this machine's clock says {dates.to_text(now_ms)}"
             )
         verifier.check_not_revoked(new)
-    # 4. The answer is not an old one. The second certificate may equal the present one, because a
-    #    crash may have interrupted a renewal after installing only that certificate.
+    # 4. The answer is not a replay of an earlier one. The first certificate must be newer than the
+    # present one. The second, TLS-only certificate may equal the present one, because a crash may
+    # have interrupted a renewal after installing only that certificate.
     if not is_later(offered[0], present[0]) or is_later(present[-1], offered[-1]):
         raise CertificateError("the certificate is not newer than the one in use")
     return offered

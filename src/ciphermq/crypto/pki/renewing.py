@@ -42,7 +42,9 @@ class RenewalResult(StrEnum):
     NOT_DUE = "not-due"
     FORGED = "forged"
     UNKNOWN = "unknown"
-    """The CA has signed the certificate, but ``issued/`` lacks it."""
+    """The CA has signed the request's certificate, but has no record of it in ``issued/``. This
+    happens after a restore from a backup.
+    """
     REPLAYED = "replayed"
     REVOKED = "revoked"
     KEY_REPLACED = "key-replaced"
@@ -63,7 +65,7 @@ class RenewalOutcome(NamedTuple):
 
     @property
     def needs_operator(self) -> bool:
-        """Whether this is a refusal that a person should look at."""
+        """Whether the request was refused for a reason that an operator should look into."""
         return not self.certificates and self.result is not RenewalResult.NOT_ENROLLED
 
     def fields(self) -> dict[str, object]:
@@ -108,7 +110,8 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
             renewed = tuple(authority.successor(each, now_ms) for each in newest)
             outcome = outcome._replace(certificates=renewed)
             log(authority, outcome, data, now_ms)
-            # Store the first certificate last. After a crash in between it is still due, so the
+            # Store the signing certificate, which is the first one, after the TLS-only certificate.
+            # If a crash comes in between, the signing certificate is still due for renewal, so the
             # next run renews both.
             for certificate in reversed(renewed):
                 authority.keep(certificate, now_ms)
@@ -116,10 +119,11 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
 
 
 def is_known(certificate: x509.Certificate, history: Sequence[x509.Certificate]) -> bool:
-    """Return whether `history`, from `history_of`, contains `certificate` or a later one.
+    """Return whether the CA has a record of `certificate`, or of a later one for its holder.
 
-    A later one counts for the sake of a CA that was restored from a backup. When the operator
-    renews a forgotten certificate by hand, the result can then reach its holder through the broker.
+    `history` comes from `history_of`. A later certificate counts because a CA that was restored
+    from a backup may have forgotten `certificate`. Once the operator has renewed it by hand, its
+    holder can then fetch the new certificate through the broker.
     """
     return any(each == certificate or is_later(each, certificate) for each in history)
 
@@ -157,11 +161,12 @@ def _judge(
             return RenewalResult.REVOKED, f"its certificate {serial} is revoked: it needs a new key"
         if _is_replaced(authority, history[-1]):
             return RenewalResult.KEY_REPLACED, "the CA has certified another key for this name"
-    # 4. The operator has enrolled the holder.
+    # 4. The operator has enrolled the holder for automatic renewal.
     if not authority.is_enrolled(newest[0]):
         return RenewalResult.NOT_ENROLLED, "it is not enrolled: see `ciphermq ca enrol`"
-    # 5. The request was made when the holder's newest certificate was already due. A request that
-    #    has been answered fails this check, so no request renews twice.
+    # 5. The holder's newest certificate was already due for renewal when the request was made.
+    # After a renewal, the newest certificate is not due, so replaying a request can't renew a
+    # second time.
     end_ms = min(dates.to_ms(each.not_valid_after_utc) for each in newest)
     first_ms = due_ms(newest, early=issued_as(newest[0]).is_client)
     if request.made_ms < first_ms - _SKEW_MS:
@@ -183,8 +188,9 @@ def _revoked(
 ) -> str | None:
     """Return the serial number of a revoked certificate that forbids the renewal, or None.
 
-    A thief of a key can ask with any of the key's certificates. So revoking one of them forbids the
-    renewal of all, unless it is an older certificate that was revoked merely as superseded.
+    A thief who has a key can request a renewal with any certificate for that key. So revoking one
+    of those certificates forbids the renewal of all. The exception is an older certificate that was
+    revoked merely as superseded.
     """
     own = issued_as(asked)
     if found := authority.revoked_keys().find(
@@ -219,7 +225,7 @@ def _why_not_recovered(enrolment: Enrolment, end_ms: int, now_ms: int) -> str | 
 
 
 def history_of(authority: CaDirectory, certificate: x509.Certificate) -> list[x509.Certificate]:
-    """Return the CA's certificates with this one's names, key and usages, oldest first."""
+    """Return the CA's certificates with the same names, key and usages as this, oldest first."""
     own, holder = issued_as(certificate), holder_of(certificate)
     return [
         each.certificate
@@ -232,11 +238,11 @@ def history_of(authority: CaDirectory, certificate: x509.Certificate) -> list[x5
 def newest_of(
     authority: CaDirectory, history: Sequence[x509.Certificate], now_ms: int
 ) -> x509.Certificate:
-    """Return the certificate that its holder should use, from a result of `history_of`.
+    """Return the certificate in `history` that its holder should be using now.
 
-    This is the unrevoked certificate that became valid most recently. It need not be the last one
-    issued, because the CA's clock may have been wrong then. If every certificate is revoked or not
-    valid yet, the last one issued is returned.
+    `history` comes from `history_of`. The result is the unrevoked certificate that became valid
+    most recently. It need not be the last one issued, because the CA's clock may have been wrong
+    then. If every certificate is revoked or not valid yet, the last one issued is returned.
     """
     revoked = authority.revocation_list().serials
     usable = [c for c in history if dates.has_begun(c, now_ms) and c.serial_number not in revoked]
@@ -266,7 +272,7 @@ def log(authority: CaDirectory, outcome: RenewalOutcome, request: bytes, now_ms:
         with os.fdopen(descriptor, "ab") as file:
             size = os.fstat(descriptor).st_size
             if size and os.pread(descriptor, 1, size - 1) != b"\n":
-                file.write(b"\n")  # a crash has torn the last line
+                file.write(b"\n")  # end a line that a crash has left incomplete
             file.write(msgspec.json.encode(entry) + b"\n")
             file.flush()
             system.sync(descriptor)

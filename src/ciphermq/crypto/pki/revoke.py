@@ -1,9 +1,9 @@
-"""Revokes the certificates that a user names, and finds the state of all that were issued.
+"""Revokes the certificates that a user names, and lists the status of all issued certificates.
 
 There are three ways to name a certificate: by its client, which means all certificates of that
 client; by its serial number, as ``ciphermq ca list`` and ``openssl x509`` print it; or by a file
-that contains it. Naming a file is meant for an adopted CA, which does not know the certificates it
-issued before.
+that contains it. Naming a file is meant for a CA that was imported with `Authority.adopt`. Such a
+CA has no record of the certificates that it issued before the import.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ REASONS: Final[Mapping[str, x509.ReasonFlags]] = {
 }
 """The reasons for a revocation, by their names in RFC 5280, section 5.3.1.
 
-The reasons for CAs are left out, and so is certificateHold, which can be undone: here a revocation
-is permanent.
+The reasons that concern CAs are left out. So is certificateHold, which is a temporary revocation,
+because CipherMQ's revocations are permanent.
 """
 
 _SERIAL: Final = re.compile(r"(0x)?[0-9a-f]{1,40}")
@@ -83,7 +83,10 @@ def reason_named(name: str) -> x509.ReasonFlags:
 
 
 def standing(authority: CaDirectory) -> list[CertificateStatus]:
-    """Return the status of every issued certificate, oldest first, then of others on the CRL."""
+    """Return the status of every certificate that the CA has a record of, oldest first.
+
+    The list ends with the CRL's entries for certificates that the CA has no record of.
+    """
     revoked = {entry.serial_number: entry for entry in authority.revocations()}
     found = []
     for item in authority.issued():
@@ -121,11 +124,11 @@ def revoke(
         if target.issued is not None and target.serial not in recorded:
             store_unrecorded(authority.path, target.issued.certificate)
     is_theft = reason is x509.ReasonFlags.key_compromise
-    # With self-renewal, the operator may name a certificate file that was renewed long ago. So the
-    # other certificates for its key are revoked too.
+    # If the CA renews certificates automatically, the certificate that the operator names may have
+    # been renewed long ago. So also revoke the other certificates for the same key.
     renews = reason is not x509.ReasonFlags.superseded and (authority.path / ENROLMENT).exists()
-    # The renewal timer can renew a certificate at any time until the new CRL is written. So look
-    # for further certificates again after writing it.
+    # A scheduled ``ca renew`` can renew one of these certificates at any time until the new CRL is
+    # written. So after writing the CRL, look again for certificates to revoke.
     while True:
         if is_theft or renews:
             targets = _with_same_keys(authority, targets, any_name=is_theft)

@@ -21,8 +21,9 @@ from ciphermq.crypto.pki.issued import Issued, IssuedCertificates, issued_as
 from ciphermq.errors import AuthorityError
 
 _UNRECORDED: Final = "revoked"
-"""The directory for revoked certificates that ``issued/`` lacks, for example after a restore. They
-are not added to ``issued/``, because there each would count as its holder's newest certificate.
+"""The CA's subdirectory for revoked certificates that it has no record of in ``issued/``, for
+example after a restore from a backup. They are not added to ``issued/``, because there each would
+count as its holder's newest certificate.
 """
 
 
@@ -58,7 +59,7 @@ class RevokedKeys:
         A `client` of None stands for servers. The revocation's reason decides whom it bars:
 
         - keyCompromise bars everybody.
-        - No reason also bars everybody, because that is the default.
+        - ``unspecified`` also bars everybody, because it is the default reason.
         - ``superseded`` bars nobody, because it concerns only the certificate.
         - Any other reason bars only the certificate's holder.
 

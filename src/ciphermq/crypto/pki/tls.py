@@ -1,6 +1,7 @@
-"""TLS contexts for servers that have another CA, such as PostgreSQL and RabbitMQ's management API.
+"""TLS contexts for connecting to other servers, such as PostgreSQL and RabbitMQ's management API.
 
-This module can also switch off a context's date checks, which renewals need.
+This module can also switch off a context's date checks, which is needed to renew an expired
+certificate.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ def client_context(authority: Path | None = None) -> ssl.SSLContext:
 
     The context trusts the CAs in the file `authority`, or by default the system's CAs.
 
-    The flags are set explicitly, so that every Python version accepts the same certificates. From
-    3.13 on, Python's defaults differ in two ways. They refuse a CA that lacks a key usage or a key
-    identifier, as many company CAs do, so that is switched off. They trust an intermediate CA
-    without its root, so that is switched on.
+    The flags are set explicitly, so that every Python version accepts the same certificates. Python
+    3.13 changed two defaults. It refuses a CA that lacks a key usage or a key identifier, but many
+    company CAs lack those, so we switch that check off. It also trusts an intermediate CA without
+    its root, and we switch that on for older versions too.
 
     Raises `OSError` or its subclass `ssl.SSLError` if `authority` can't be read.
     """

@@ -1,4 +1,4 @@
-"""Verifies that the certificate of a batch or key record is trusted, valid, unrevoked and may sign.
+"""Verifies the certificate that signed a batch or record: its issuer, dates, usage and status.
 
 `cryptography.x509.verification` checks the path (RFC 5280). This module defines the trusted CAs and
 the required extensions, and translates the errors.
@@ -50,7 +50,9 @@ class SignerInfo:
     client_id: str
     public_key: ec.EllipticCurvePublicKey
     key_sha256: bytes
-    """The SHA-256 of the public key (SubjectPublicKeyInfo), which senders pin."""
+    """The SHA-256 of the public key (SubjectPublicKeyInfo). Senders remember (pin) this hash, to
+    notice if a receiver's key changes.
+    """
     certificate_sha256: bytes
     not_before_ms: int
     not_after_ms: int
@@ -88,11 +90,12 @@ class ChainVerifier:
         *,
         dedicated: bool = False,
     ) -> None:
-        """Trust the CAs in `ca_ders`, with one CRL for each CA in `crl_der`.
+        """Trust the CA certificates `ca_ders`. `crl_der` holds their CRLs, one for each CA.
 
         Normally a CA's certificates are not trusted until the verifier has its CRL. `dedicated`
         says that the CAs issue certificates only for this CipherMQ deployment. Then every client's
-        certificate may sign, and a CA needs no CRL, although a CRL still counts if there is one.
+        certificate may sign, even without CipherMQ's key usage for signing. A dedicated CA also
+        needs no CRL, although its CRL is still checked if there is one.
 
         Raises `CertificateError` for a certificate that is not a CA's, and `RevocationListStale`
         for a CRL that none of the CAs has signed.
@@ -102,8 +105,9 @@ class ChainVerifier:
         self.authorities = tuple(_load_authority(der) for der in ca_ders)
         self.dedicated = dedicated
         if dedicated and any(map(profiles.is_own_ca, self.authorities)):
-            # Treating one of our own CAs as dedicated would let its TLS-only certificates sign, and
-            # would let a broker withhold its CRL for ever.
+            # For a dedicated CA, the key usage is not checked and the CRL is optional. A CA that
+            # CipherMQ has made relies on both checks. Without them, its TLS-only certificates could
+            # sign, and a broker could withhold its CRL for ever.
             raise CertificateError(
                 "dedicated_issuer is for CAs such as cert-manager's, but a CA that `ciphermq init` "
                 "made is trusted here: remove the setting, or that CA from ca.crt"
@@ -128,10 +132,10 @@ class ChainVerifier:
         return any(crl.grace_days is not None for crl in self.revocation_lists)
 
     def check_not_older(self, before: ChainVerifier) -> None:
-        """Raise `RevocationListStale` if this verifier, replacing `before`, would roll back a CRL.
+        """Raise `RevocationListStale` if replacing the verifier `before` would roll back a CRL.
 
-        That is so if both trust a CA, and this verifier has an older CRL of that CA or lacks its
-        CRL.
+        That happens if both verifiers trust a CA, and this verifier has an older CRL of that CA or
+        none.
         """
         for issuer, old in before._crls.items():
             new = self._crls.get(issuer)
@@ -170,7 +174,7 @@ class ChainVerifier:
             )
 
     def use_crl(self, der: bytes) -> RevocationList:
-        """Treat this CRL as one that has been in use, whatever its dates, and return it parsed.
+        """Start using the CRL `der` without checking its dates, and return it parsed.
 
         This is meant for a CRL that was used before, or that is the only one available. Raises
         `RevocationListStale` if none of the CAs has signed it, or if the CRL in use has a higher
@@ -207,9 +211,10 @@ class ChainVerifier:
         return self._update(lambda own: crl_merge.merge([*own, *old], [*aside, *new], now_ms))
 
     def resume(self, used: Iterable[RevocationList], now_ms: int) -> None:
-        """Continue from the CRLs that were `used` before, for example before a restart.
+        """Restore the CRLs that were in use earlier, for example before a restart.
 
-        This verifier's own CRLs are merged into them as if they had just arrived.
+        This verifier's current CRLs are then merged into the `used` CRLs, as if they had just
+        arrived.
         """
         old, aside = self._of_trusted_cas(used)
         self._update(lambda own: crl_merge.merge(old, [*aside, *own], now_ms))
@@ -217,10 +222,11 @@ class ChainVerifier:
     def _of_trusted_cas(
         self, crls: Iterable[RevocationList]
     ) -> tuple[list[RevocationList], list[RevocationList]]:
-        """Return the CRLs that this verifier's CAs have signed, and a list of set-aside CRLs.
+        """Return those of `crls` that this verifier's CAs have signed, and a second list of CRLs.
 
-        The second list has the set-aside parts of the CRLs that had to be parsed again, because
-        parsing separates a CRL from those parts.
+        A CRL is parsed again if it was verified with another copy of its CA's certificate. Parsing
+        loses the unused CRLs that were kept with it (`RevocationList.set_aside`), so the second
+        list holds those.
         """
         found, aside = [], []
         for crl in crls:
@@ -356,8 +362,8 @@ def _rollback_error(number: int, highest: int) -> RevocationListStale:
 
 
 def _only_certificate(chain: Sequence[bytes]) -> bytes:
-    # A batch's header names one certificate by its hash. The signature would not cover any further
-    # certificates, so none are allowed.
+    # A batch's header contains the hash of only one certificate. Any further certificates would not
+    # be covered by the signature, so none are allowed.
     if len(chain) != 1:
         raise UntrustedSender(f"a chain has one certificate, this one has {len(chain)}")
     if len(chain[0]) > limits.MAX_CHAIN:
@@ -397,7 +403,7 @@ def _signer_info(certificate: x509.Certificate, der: bytes, *, dedicated: bool) 
 
 
 def key_sha256(key: ec.EllipticCurvePublicKey) -> bytes:
-    """Return the SHA-256 of a key's SubjectPublicKeyInfo, which a certificate's renewal keeps."""
+    """Return the SHA-256 of a key's SubjectPublicKeyInfo, which stays the same across renewals."""
     spki = key.public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
@@ -453,6 +459,6 @@ CipherMQ 1.x have no key usage.
 _SIGNER_POLICY: Final = verification.ExtensionPolicy.permit_all().may_be_present(
     x509.KeyUsage, verification.Criticality.AGNOSTIC, _check_signer_usage
 )
-"""The extensions required of a signer. The name and the extended key usage are left to the module
-`names`, which raises errors of its own.
+"""The extensions required of a signer's certificate. The client's name and the extended key usage
+are checked by the module `names` instead, which raises its own errors.
 """

@@ -16,7 +16,7 @@ How the parts of a batch are bound to each other::
     signature     ECDSA by the sender's certificate key over
                   64 * 0x20 | "CipherMQ/2 batch" | 0 | H | SHA-256(body)
 
-Both derivations have an empty salt and give 32 bytes. What each part is for:
+Both derivations have an empty salt and give 32 bytes. The parts have these purposes:
 
 - The wrap's info binds the session key to this header P, this receiver and this key, so a wrap is
   useless in another batch or for another receiver.
@@ -33,6 +33,6 @@ Both derivations have an empty salt and give 32 bytes. What each part is for:
 - The nonce can be zero because each key encrypts one body: a retry sends the same bytes, and any
   change needs a new batch with a new session key.
 
-`seal` makes a batch. `verify` checks one without any private key. `open` calls `verify`, then
-decrypts the batch.
+The module `seal` makes a batch. The module `verify` checks a batch without any private key. The
+module `open` calls `verify`, and then decrypts the batch.
 """

@@ -16,8 +16,9 @@ COMMIT_LABEL: Final = b"CipherMQ/2 commit\0"
 WRAP_LABEL: Final = b"CipherMQ/2 wrap\0"
 SIGNATURE_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 batch\0"
 AMQP_KEY_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 amqp key\0"
-"""The signature label of the batches that carry the data keys of sealed AMQP messages. The separate
-label keeps such a batch from passing for a message, and a message from passing for a data key.
+"""The prefix of the signed bytes in a batch that carries an encryption key for sealed AMQP
+messages. It differs from the prefix of ordinary batches, so that such a batch can't pass for a
+message, nor a message for such a key.
 """
 BODY_NONCE: Final = bytes(12)
 """The body's AES-GCM nonce. It can be zero because each body has a key of its own."""
@@ -42,7 +43,10 @@ def derive(session_key: bytes) -> BatchKeys:
 
 
 def wrap_info(header_bytes: bytes, client: str, key_id: bytes) -> bytes:
-    """Return the HPKE info that binds a wrap to its batch, its receiver and the receiver's key."""
+    """Return the HPKE info for encrypting a batch's session key for one receiver.
+
+    The info binds the encrypted key to this batch, this receiver and the receiver's key.
+    """
     name = client.encode()
     return b"".join(
         (
@@ -57,12 +61,15 @@ def wrap_info(header_bytes: bytes, client: str, key_id: bytes) -> bytes:
 
 
 def binding(header_bytes: bytes, wraps: Buffer) -> bytes:
-    """Return H, the SHA-256 of header and wraps, which binds the batch's body to them."""
+    """Return the SHA-256 of a batch's header and wrapped session keys (H in the format).
+
+    It is the associated data of the body's encryption, and so binds the body to both.
+    """
     digest = hashlib.sha256(header_bytes)
     digest.update(wraps)
     return digest.digest()
 
 
 def signed_bytes(bound: bytes, body: Buffer, label: bytes = SIGNATURE_LABEL) -> bytes:
-    """Return the bytes that the sender signs. `bound` is the hash H that `binding` returns."""
+    """Return the bytes that the sender signs. `bound` is the hash that `binding` returns."""
     return label + bound + hashlib.sha256(body).digest()

@@ -1,4 +1,4 @@
-"""A group's keys: made by its owner, opened by its members.
+"""Makes a group's keys for its owner, and decrypts them for its members.
 
 A group has a secret of 32 random bytes, from which its private key is derived. The secret is as
 long as a session key, so it can be wrapped for each member in the same way::
@@ -13,13 +13,13 @@ long as a session key, so it can be wrapped for each member in the same way::
                   HKDF-SHA256(secret, info "CipherMQ/2 group history" | 0), nonce zero,
                   associated data u16 len | group | group's key id
 
-A wrap is not bound to the record's version. So the owner can reuse a member's wrap, and renew the
-record even if it has no valid key of that member. The owner's signature binds the wraps to the
-record. The nonce can be zero because each secret encrypts only one list of former keys: a later
-list has a new secret.
+A member's wrap (its encrypted copy of the secret) is not bound to the version of the group's
+record. So the owner can reuse the wrap, and can renew the record even if that member has no valid
+key at the moment. The owner's signature binds the wraps to the record. The nonce can be zero
+because each secret encrypts only one list of former keys: a later list has a new secret.
 
-Whoever has the current secret can decrypt the former secrets in the list. The list has all of them,
-unless the owner has a rotation schedule. A former secret does not reveal any later secret.
+Whoever has the current secret can decrypt the list of former secrets. That list is complete, unless
+the owner rotates keys by a schedule. A former secret does not reveal any later secret.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class GroupKey(NamedTuple):
 
 
 def wrap(group: str, key: GroupKey, member: ReceiverKey) -> GroupMember:
-    """Wrap the group's secret for `member`, and return the member's entry for the group record.
+    """Encrypt the group's secret for `member`, and return the member's entry in the record.
 
     Raises `KeyRecordMalformed` if the member's key can't be used.
     """
@@ -84,7 +84,7 @@ def wrap(group: str, key: GroupKey, member: ReceiverKey) -> GroupMember:
 
 
 def check_wrappable(member: ReceiverKey) -> None:
-    """Check that `wrap` can use the member's key.
+    """Check that the group's secret can be encrypted for the member's public key.
 
     Raises `KeyRecordMalformed` or `AlgorithmNotApproved` if it can't.
     """
@@ -105,8 +105,8 @@ def open_keys(
 ) -> tuple[GroupKey, ...]:
     """Decrypt the group's keys for its member `client`, and return them, the current key first.
 
-    `secret` is the member's wrap of the group's secret, and `opener` is the member's private key
-    for that wrap. If that key is on a token, this call blocks.
+    `secret` is the member's encrypted copy of the group's secret, and `opener` is the member's
+    private key that decrypts it. If that key is on a token, this call blocks.
 
     Raises `KeyRecordMalformed` if the owner has made the record wrongly, and `TokenAway` if the
     token is unavailable.

@@ -24,8 +24,8 @@ from ciphermq.protocol.body import Messages
 from ciphermq.protocol.envelope import Buffer, Envelope, Header
 
 _CACHED_KEYS: Final = 1024
-"""How many session keys are cached for redeliveries. This is more than the number of batches that a
-receiver has in flight.
+"""How many decrypted session keys are cached, so that a redelivered batch needs no private-key
+operation. This is more than the number of batches that a receiver has in flight.
 """
 
 
@@ -39,17 +39,19 @@ class OpenedBatch(msgspec.Struct, frozen=True):
     digest: bytes
     """A 32-byte hash that only identical batches share.
 
-    It distinguishes a redelivery from a different batch to which a faulty sender gave the same id.
+    A faulty sender could give two different batches the same id. This hash tells such a batch from
+    a redelivery.
     """
     receiver: str = ""
     """The name of the client or group for which the batch was opened."""
 
 
 class SessionKeys:
-    """A cache of unwrapped session keys, so that a redelivered batch is not unwrapped again.
+    """A cache of decrypted session keys, so that a redelivery needs no private-key operation.
 
-    This saves the most time with a slow token. Everything else about the batch is verified again.
-    Threads may share a cache."""
+    This matters most if the private key is on a slow token. A redelivered batch is still verified
+    in full. Threads may share a cache.
+    """
 
     def __init__(
         self,
@@ -65,7 +67,9 @@ class SessionKeys:
         self._lifetime = lifetime
         self._clock = from_source(clock)
         self._keys: Guarded[bytes, tuple[float, bytes]] = Guarded()
-        """The time of adding and the session key for each name, oldest first."""
+        """For each cache key, the time at which it was added and its session key. The oldest comes
+        first.
+        """
 
     def get(self, name: bytes) -> bytes | None:
         """Return the session key stored under `name`, or None if there is none."""
@@ -124,7 +128,7 @@ class VerifiedBatch:
         return keyring.find(self._ref.key_id).blocking
 
     def unwrap(self, keyring: Keyring, session_keys: SessionKeys | None = None) -> bytes:
-        """Return the session key, from the cache or by decrypting its wrap (step 7 of opening).
+        """Return the batch's session key, from the cache or by decrypting it (step 7 of opening).
 
         Raises `KeyMissing`, `WrapRefused` or `TokenAway`.
         """
@@ -146,15 +150,16 @@ class VerifiedBatch:
     def open(self, session_key: bytes) -> OpenedBatch:
         """Decrypt the messages (steps 8 to 10 of opening). Raises a subclass of `BatchError`."""
         envelope, verified = self._envelope, self._verified
-        # 8. The header commits to this session key. Without this check a sender could make one body
-        # that two receivers decrypt to two different texts.
+        # 8. The session key matches the commitment in the header. Without this check, a sender
+        # could give two receivers different keys that decrypt the same body to different texts.
         batch_keys = derivation.derive(session_key)
         if not hmac.compare_digest(batch_keys.commitment, envelope.header.commitment):
             raise CommitmentMismatch(
                 f"{envelope.header.sender!r} wrapped another session key for {self._receiver!r} "
                 "than the one that the batch is sealed with"
             )
-        # 9. The body decrypts with this key, this header and these wraps.
+        # 9. The body decrypts with this key. Its associated data is the hash of the header and the
+        # wrapped keys, so a change to those fails here too.
         try:
             plaintext = AESGCM(batch_keys.body).decrypt(
                 derivation.BODY_NONCE, envelope.body, verified.bound
@@ -162,7 +167,8 @@ class VerifiedBatch:
         except InvalidTag:
             raise BodyRefused("the body can't be decrypted with its session key") from None
         # 10. The plaintext is well formed and has as many messages as the header says. The count
-        #     matters because the broker charges credit and quotas by the header.
+        # matters because the broker can't read the body, and so trusts the header's count for
+        # consumers' credit and queues' limits.
         messages = body_codec.decode(plaintext, envelope.header.batch_id)
         if len(messages) != envelope.header.count:
             raise BodyRefused(
@@ -184,9 +190,9 @@ def verify_batch(
 ) -> VerifiedBatch:
     """Verify `sealed` for the client `receiver`. This needs no private key.
 
-    `label` is the signature label that this kind of batch must have. A batch that is dated in the
-    future is normally refused, but it is accepted if its date is no later than `published_ms`,
-    allowing for clock skew.
+    `label` is the prefix of the signed bytes, which differs for each kind of batch. A batch that is
+    dated in the future is normally refused. It is accepted if its date is no later than
+    `published_ms`, allowing for clock skew.
 
     Raises a subclass of `BatchError` if the batch is at fault and belongs in the dead letters, and
     a subclass of `ReceiverFault` if this machine can't check the batch now.

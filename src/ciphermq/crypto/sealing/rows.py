@@ -9,12 +9,12 @@
     associated "CipherMQ/2 outbox row" | 0 | 16 bytes id | u16 count | u64 expires | u64 due
                | u8 receipts | str receivers, with commas | str exchange | str routing key
 
-Anybody can seal to the sender's public key, so only the signature proves that a data key is the
-sender's own.
+Anybody can seal a batch for the sender's public key. So being able to decrypt a data key proves
+nothing, and only the key batch's signature proves that the sender made the key.
 
 This design stores no new secret in the identity. So every copy of the identity can open the rows,
-and a backup of the database becomes unreadable once the sealing key is deleted. A token is called
-once for each data key, not for each row.
+and a backup of the database becomes unreadable once the sealing key is deleted. If the identity's
+keys are on a hardware token, the token is used for each data key, not for each row.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ from ciphermq.protocol.body import Body
 from ciphermq.protocol.envelope import read_header
 
 _KEY_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 outbox key\0"
-"""The signature label of a key batch. It differs from the label of ordinary batches, so a message
-that the sender has sent to itself can't pass for a data key.
+"""The prefix of the signed bytes in the batch that stores an Outbox's encryption key. It differs
+from the prefix of ordinary batches, so a message that the sender has sent to itself can't pass for
+such a key.
 """
 _ROW_LABEL: Final = b"CipherMQ/2 outbox row\0"
 _FIELDS: Final = struct.Struct(">16sHQQ?")
@@ -68,12 +69,13 @@ class RowClaims(NamedTuple):
 
 
 class RowKey:
-    """A data key that encrypts Outbox rows, with the sealed batch in which the key is stored."""
+    """An AES key (data key) that encrypts Outbox rows, with the sealed batch that stores it."""
 
     def __init__(self, secret: bytes, sealed: bytes, made_with: tuple[bytes, bytes]) -> None:
         """Use `make` or `open` instead.
 
-        `made_with` is the id of the sealing key and the hash of the certificate that made `sealed`.
+        `made_with` holds the id of the key that `sealed` is encrypted for, and the hash of the
+        certificate that signed it.
         """
         self.sealed = sealed
         self.id = hashlib.sha256(sealed).digest()[:16]
@@ -103,14 +105,14 @@ class RowKey:
     def open(
         cls, sealed: bytes, name: str, keyring: Keyring, verifier: ChainVerifier, now_ms: int
     ) -> RowKey:
-        """Verify and open a data key of the client `name`. This may wait for a token.
+        """Verify and decrypt a stored row key of the client `name`. This may wait for a token.
 
         Raises `RowForged` if another client has made the key. Otherwise raises the same errors as
         `open_batch`.
         """
-        # A key that was made while the clock was ahead is still the client's own, so accept a date
-        # in the future. The certificate must still be valid at that date, and must not be revoked
-        # now.
+        # The key may have been made while the clock was ahead. It is still the client's own key, so
+        # accept a date in the future by passing that date as `published_ms`. The certificate must
+        # still be valid at that date, and must not be revoked now.
         batch = verify_batch(
             sealed,
             receiver=name,
@@ -128,16 +130,16 @@ class RowKey:
         return cls(secret, sealed, (header.receivers[0].key_id, header.certificate_sha256))
 
     def is_of(self, signer: Signer, sealing_key: Opener) -> bool:
-        """Return whether this data key was made with this certificate and this sealing key."""
+        """Return whether this key was stored using this certificate and this sealing key."""
         return self._made_with == (sealing_key.key_id, signer.certificate_sha256)
 
     def encrypt(self, plaintext: bytes, claims: RowClaims) -> bytes:
-        """Encrypt a row's content, and authenticate `claims` with it."""
+        """Encrypt a row's content, and authenticate its unencrypted columns, `claims`, with it."""
         nonce = secrets.token_bytes(_NONCE)
         return nonce + self._cipher.encrypt(nonce, plaintext, claims.encode())
 
     def decrypt(self, data: bytes, claims: RowClaims) -> bytes:
-        """Decrypt a row. Raises `RowForged` unless `encrypt` made it with the same `claims`."""
+        """Decrypt a row's content. Raises `RowForged` if the content or `claims` have changed."""
         try:
             if len(claims.base_id) == 16:  # `struct` would silently truncate or pad another length
                 return self._cipher.decrypt(data[:_NONCE], data[_NONCE:], claims.encode())

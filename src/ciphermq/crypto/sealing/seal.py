@@ -22,9 +22,10 @@ from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
 
 ENCAPSULATION_LIFETIME: Final = 10.0  # limit
-"""After sealing a batch, a sender can precompute the key encapsulation for the next batch. This is
-how long it may use that encapsulation. So a copy of the sender's memory opens no batch that is
-sealed more than this long after the copy was taken.
+"""After sealing a batch, a sender can precompute the key encapsulation (KEM) for the next batch.
+This is how long that precomputed secret may be used. An attacker who copies the sender's memory
+gets the secret, but the limit means that it opens no batch that is sealed more than this long after
+the copy.
 """
 
 
@@ -55,7 +56,7 @@ class BatchSealer:
     ) -> None:
         """Prepare to seal batches from `sender`, the client id in the signer's certificate.
 
-        `label` is the signature label, which says what kind of batch these are. Raises
+        `label` is the prefix of the signed bytes, which says what kind of batch these are. Raises
         `BatchTooLarge` for too many receivers, and `UsageError` for a header that a broker would
         refuse, such as one with a bad name or a duplicate receiver.
         """
@@ -81,8 +82,8 @@ class BatchSealer:
     def encapsulate_ahead(self) -> None:
         """Precompute the key encapsulations, which are the slowest part of the next `seal`.
 
-        This does nothing until two batches have been sealed in quick succession, because many
-        routes never carry a second batch.
+        This does nothing unless the last two batches were sealed in quick succession. Many sealers
+        never seal a second batch, and the work would be wasted on them.
         """
         if self._steady and not self._ahead:
             self._ahead = {name: each.encapsulate() for name, each in self._encapsulators.items()}

@@ -1,10 +1,10 @@
 """Checks a batch's certificate, sender, receiver, times and signature, without any private key.
 
-The checks are in a fixed order, and each has an error of its own. After a `BatchError`, which
-blames the batch, the batch goes to the dead letters. After a `ReceiverFault`, which blames this
-machine, the receiver stops. The order therefore matters. If this machine's clock is far off, step 2
-notices that from the CRL's dates and stops the receiver, before step 5 could reject every batch as
-expired or dated in the future.
+The checks run in a fixed order, and each raises its own error. A `BatchError` blames the batch,
+which becomes a dead letter. A `ReceiverFault` blames this machine, and stops the receiver. The
+order therefore matters. If this machine's clock is far off, step 2 notices that from the CRL's
+dates and stops the receiver, before step 5 could reject every batch as expired or dated in the
+future.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Verified(msgspec.Struct, frozen=True):
     index: int
     """This receiver's index among the batch's receivers."""
     bound: bytes
-    """H, the SHA-256 of the batch's header and wraps."""
+    """The SHA-256 of the batch's header and wrapped session keys (H in the format)."""
     digest: bytes
     """The SHA-256 of the signed bytes, which only identical batches share."""
 
@@ -50,24 +50,27 @@ def verify(
     label: bytes = derivation.SIGNATURE_LABEL,
     published_ms: int = 0,
 ) -> Verified:
-    """Do steps 1 to 6 of opening a batch. Raises a `BatchError` or a `ReceiverFault`."""
+    """Check a batch's certificate, sender, receiver, times and signature (steps 1 to 6).
+
+    Raises a `BatchError` or a `ReceiverFault`.
+    """
     header = envelope.header
     # 1, 2. The chain leads to the trusted CA, and the sender's certificate may sign and was valid
     # when the batch was made. It must not be revoked now, whatever creation time the header has:
     # the holder of a revoked certificate could claim any time.
     signer = verifier.check_signer(envelope.chain, header.created_ms, now_ms)
-    # 3. The header names exactly this certificate and its holder. Another client's genuine
-    # certificate, or another one of the same client, is refused.
+    # 3. The header names exactly this certificate and its holder. So nobody can swap in another
+    # client's genuine certificate, or another certificate of the same client.
     _check_sender(header, signer)
-    # 4. The batch was sealed to this receiver. A broker could put a batch that is meant for others
-    #    into this receiver's queue.
+    # 4. The batch was sealed for this receiver. A broker could have put another receiver's batch
+    # into this queue.
     index = _own_index(header, receiver)
     # 5. The batch has not expired and is not dated in the future. Age alone is no reason to refuse
     #    a batch: detecting replays is the job of the Inbox, which knows how far back its records
     #    reach.
     _check_times(header, max(now_ms, min(published_ms, header.created_ms)))
-    # 6. The signature covers every byte of header, wraps and body. It is checked last because it is
-    # the only expensive check.
+    # 6. The signature is valid. It covers every byte of the header, the wrapped session keys and
+    # the body. It is checked last because it is the only expensive check.
     bound = derivation.binding(envelope.header_bytes, envelope.wraps)
     signed = derivation.signed_bytes(bound, envelope.body, label)
     if not signer.verifies(envelope.signature, signed):

@@ -38,7 +38,7 @@ class TokenInfo(msgspec.Struct, frozen=True):
     pin_last_try: bool
     """Whether the next wrong PIN locks the token."""
     mechanisms: list[str]
-    """The token's mechanisms, limited to those that CipherMQ uses."""
+    """The PKCS#11 mechanisms (algorithms) that the token supports and CipherMQ uses."""
 
 
 class ModuleInfo(msgspec.Struct, frozen=True):
@@ -65,8 +65,8 @@ def look(path: str) -> ModuleInfo:
 def look_at_all(paths: Iterable[str]) -> list[ModuleInfo]:
     """Describe each of the modules in `paths`.
 
-    If there are several modules, a module's error is returned in its `fault`. If there is only one,
-    its error is raised, as in `look`.
+    With several modules, one that can't be read does not stop the others: its error is returned in
+    the field `fault`. With only one module, the error is raised, as in `look`.
     """
     known = list(paths)
     if len(known) == 1:
@@ -97,7 +97,7 @@ def uses(key: KeyInfo) -> list[str]:
 def round_trip(
     address: TokenAddress, pin: Pin, key_id: bytes, *, pkcs1: bool = False
 ) -> Iterator[str]:
-    """Test a key: encrypt on the host with its public half, then decrypt on the token.
+    """Test a key: encrypt with its public key on the host, and then decrypt on the token.
 
     Yields a sentence that describes each completed step. With `pkcs1`, an RSA key uses PKCS#1 v1.5
     instead of OAEP. Raises `TokenAway`, or a subclass of `TokenError`.

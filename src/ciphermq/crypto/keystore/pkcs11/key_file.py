@@ -33,9 +33,10 @@ def encode_reference(opener: TokenOpener) -> bytes:
 
 
 def decode_reference(data: bytes, what: str, token: Token | None) -> TokenOpener:
-    """Return the opener for the key on `token` that the file content `data` refers to.
+    """Return the private key on `token` to which the file content `data` refers.
 
-    This does not call the token. Raises `IdentityError`, whose message calls the file `what`.
+    This does not access the token. Raises `IdentityError` if the file is damaged or `token` is
+    None. `what` names the file in the message.
     """
     try:
         content = strip_armour(files.REFERENCE, data)

@@ -79,13 +79,15 @@ _BAD_CIPHERTEXT: Final = (
 )
 """The errors that can mean that a ciphertext does not decrypt.
 
-The general errors are included because SoftHSM reports nothing more specific. It reports the same
-for a missing token.
+The general errors are included because SoftHSM reports nothing more specific for a bad ciphertext.
+But it reports the same errors for a missing token, so they are ambiguous.
 """
 
 
 _LOGIN_MISSING: Final = (exceptions.UserNotLoggedIn, exceptions.OperationNotInitialized)
-"""The errors that a token reports when it needs the PIN, or accepts no PIN at this point."""
+"""The errors that a token reports when an operation needs a login with the PIN, or when the token
+gets a PIN at a point where it expects none.
+"""
 
 _ALREADY_INITIALISED: Final = "(already initial"
 """Part of python-pkcs11's message for CKR_CRYPTOKI_ALREADY_INITIALIZED, which has no exception
@@ -94,13 +96,16 @@ class.
 
 
 _NOT_PERMITTED: Final = "error code 0x68"
-"""Part of python-pkcs11's message for CKR_KEY_FUNCTION_NOT_PERMITTED. The token forbids this use of
-the key, although the key's attributes did not say so.
+"""The text by which we recognise CKR_KEY_FUNCTION_NOT_PERMITTED in python-pkcs11's error message.
+That error means that the token forbids this use of the key, although the key's attributes allow it.
 """
 
 
 class Stale(Exception):
-    """The token's session can't be used any more. This error never leaves the package."""
+    """The session on a token no longer works, for example because the token was unplugged.
+
+    This error never leaves the package.
+    """
 
 
 def load(path: str) -> Any:
@@ -118,8 +123,9 @@ def load(path: str) -> Any:
             "cards, softhsm2 for SoftHSM), or name another"
         )
     own = _own_instance(path)
-    # A module may look for its support files in its own directory. The in-memory copy can't find
-    # them and then shows no slots, so in that case try the original file.
+    # `own` was loaded from an in-memory copy of the module's file. Some modules look for support
+    # files in their own directory, and the copy can't find those, so it shows no slots. In that
+    # case, try the original file.
     if own is not None and _shows_slots(own):
         return own
     _finalise_inherited(path)
@@ -184,23 +190,26 @@ def finalise(module: Any) -> None:
 _copies: dict[tuple[int, str], int] = {}
 """The file descriptors of the modules' in-memory copies, by process id and module path.
 
-The descriptors are never closed. The dynamic loader identifies a copy by its descriptor's number,
-so no other module may reuse that number.
+The descriptors are never closed. A copy is loaded by its path ``/proc/self/fd/N``, and the dynamic
+loader identifies it by that path. So the number N must never be reused for another module.
 """
 
 _loaded: dict[str, tuple[int, Any]] = {}
-"""By path, each module that was loaded from its original file, and the id of the loading process.
+"""The modules that were loaded directly, rather than from an in-memory copy (see `load`).
 
-The dict is not `Guarded`, because a child could be forked while another thread holds the lock. It
-needs no lock, because only one thread sets each key.
+Maps a module's path to the id of the process that loaded it, and the module itself.
+
+The dict has no lock, because a forked child could inherit the lock while another thread holds it.
+No lock is needed, because only one thread sets each key.
 """
 
 
 def _finalise_inherited(path: str) -> None:
     """Finalise the module if this process inherited it from its parent at a fork.
 
-    PKCS#11 requires a child to initialise the module again, and SoftHSM refuses that until the
-    inherited state is finalised. Only this process's memory changes.
+    PKCS#11 requires a child process to initialise the module again, and SoftHSM refuses that until
+    the inherited state is finalised. Finalising changes only the child's memory, so the parent is
+    not affected.
     """
     pid, inherited = _loaded.get(path, (os.getpid(), None))
     if inherited is not None and pid != os.getpid():
@@ -212,7 +221,8 @@ def known() -> list[str]:
     """Return the paths of the installed modules, or only $CIPHERMQ_PKCS11_MODULE if it is set."""
     if named := os.environ.get(MODULE_VARIABLE):
         return [named]
-    # Keyed by the resolved path to drop duplicates, because /usr/lib64 may be a link to /usr/lib.
+    # Key the dict by each file's resolved path, so that a module is listed only once if /usr/lib64
+    # is a link to /usr/lib.
     found: dict[Path, str] = {}
     for path in KNOWN_MODULES:
         if Path(path).is_file():
@@ -224,7 +234,7 @@ def known() -> list[str]:
 def explained(what: str) -> Iterator[None]:
     """Translate python-pkcs11's errors into `PinError`, `Stale` or `TokenError`.
 
-    Each message begins with `what`.
+    `what` names the token or module at the start of each error message.
     """
     try:
         yield
@@ -242,7 +252,7 @@ def explained(what: str) -> Iterator[None]:
 def may_be_the_content(error: Exception) -> bool:
     """Return whether a bad ciphertext, rather than the device, may have caused `error`.
 
-    `error` is one that `explained` has raised.
+    `error` must have been raised by `explained`, which keeps python-pkcs11's error as the cause.
     """
     return isinstance(error.__cause__, _BAD_CIPHERTEXT)
 
@@ -272,7 +282,7 @@ def _pin_sentence(what: str, error: Exception) -> str:
 
 
 def away(what: str, note: str = "Programs that wait for it then go on") -> TokenAway:
-    """Return the error for a missing token, which the message calls `what`."""
+    """Return the error for a missing token. `what` names the token in the message."""
     return TokenAway(f"{what} is missing: connect it. {note}")
 
 

@@ -2,16 +2,16 @@
 
 A few wrong PINs lock a token, so a PIN must never be sent to another token. Labels and key ids
 don't identify a token: devices of one make share a label, and every guide suggests the same ids. So
-the caller says which public keys it expects, and each token with the right name is judged by the
-keys that it shows before a login:
+the caller says which public keys it expects, and each token with the right label or serial number
+is judged by the public keys that it shows before a login:
 
     one of those keys               it is the token, or a spare with a copy of the key
     another key under such an id    it is another token
     nothing under those ids         its serial number decides, since some tokens hide public keys.
                                     If none is known, it must show no public keys at all
 
-A certificate on the token counts as evidence for the first case. It does not count for the second,
-because it may be left over from an earlier key.
+If a certificate on the token has an expected key, that also proves that it is the right token. But
+a certificate with another key proves nothing, because it may be left over from an earlier key.
 """
 
 from __future__ import annotations
@@ -32,13 +32,14 @@ from ciphermq.crypto.keystore.pkcs11.session import ModuleThread, serial_of, thr
 from ciphermq.errors import TokenAway, TokenError, TokenKeyUnclear, UsageError
 
 FINGERPRINT_SIZE: Final = 6
-"""The length of a public key's fingerprint, in bytes. A short one is enough, because it only
-prevents accidents: a forged token could show any public key.
+"""The length of a public key's fingerprint, in bytes. A short fingerprint is enough, because it
+only has to keep a PIN from going to the wrong token by accident. An attacker's token could show any
+public key anyway.
 """
 
 
 class ExpectedKey(NamedTuple):
-    """A key that the right token is expected to have: the key's id there, and its fingerprint."""
+    """A key that the right token should have: its id on the token, and its fingerprint."""
 
     id: bytes
     fingerprint: bytes
@@ -64,8 +65,8 @@ class Found(NamedTuple):
     """The token's address, with both its label and its serial number."""
     shows: _Shows
     token: Any
-    """python-pkcs11's token object. It may be used only in the module's thread, and only during the
-    job that found the token.
+    """python-pkcs11's token object. It may be used only in the thread that calls the PKCS#11
+    module, and only during the job that found the token.
     """
 
 
@@ -75,10 +76,11 @@ def _search(
     expected: Collection[ExpectedKey],
     enough: Callable[[list[Found]], object] | None = None,
 ) -> list[Found]:
-    """List the module's tokens, and look for the `expected` keys on those that `named` accepts.
+    """List the module's tokens, and check those that `named` accepts for the `expected` keys.
 
-    Some modules notice a new token only when they are reinitialised, which ends all sessions. So
-    the module is reinitialised unless `enough` accepts the tokens that it already knows.
+    Some modules notice a newly connected token only when they are reinitialised, which ends all
+    sessions. So if `enough` is given, it is first asked whether the tokens that the module already
+    knows will do. The module is reinitialised only if they won't, or if there is no `enough`.
     """
 
     def judged(token: Any) -> Found:
@@ -119,9 +121,9 @@ def _shown(
 def _eligible_for_pin(named: Sequence[Found], serial: str) -> list[Found]:
     """Return the tokens in `named` that may be sent the PIN.
 
-    A token qualifies if it shows an expected key. If none does, a token that shows no conflicting
-    key qualifies by its `serial`, or, if no serial number is known, by showing no public keys at
-    all.
+    The tokens that show an expected key qualify. If none does, the right token may be hiding its
+    public keys. A token that shows no conflicting key then qualifies if it has the serial number
+    `serial`. If no serial number is known, it qualifies only if it shows no public keys at all.
     """
     proved = [each for each in named if each.shows is _Shows.THE_KEY]
     if proved:
@@ -135,7 +137,9 @@ def _eligible_for_pin(named: Sequence[Found], serial: str) -> list[Found]:
 def find_token(
     owner: ModuleThread, address: TokenAddress, expected: Collection[ExpectedKey], serial: str
 ) -> Found:
-    """Find the token at `address` that has the `expected` keys. Call in the module's thread only.
+    """Find the token at `address` that has the `expected` keys.
+
+    Call this only in the thread that calls the PKCS#11 module.
 
     `serial` is the serial number of the token that is known to have the keys, or empty if none is
     known. Raises `TokenAway` if there is no such token, `TokenKeyUnclear` if the token now has
@@ -168,7 +172,8 @@ def _no_match_error(
 ) -> TokenAway | TokenKeyUnclear:
     """Return the error for a search in which none of the tokens in `named` is the right one.
 
-    `named` are the tokens with the right name, and `what` describes the wanted token.
+    `named` are the connected tokens that have the wanted label or serial number. `what` names the
+    wanted token in the message.
     """
     if not named:
         return library.away(what)
@@ -197,7 +202,7 @@ def _several(found: Sequence[Found]) -> str:
     return f"there are several tokens, {names}"
 
 
-# --- over all modules: for commands and `ciphermq.hsm` ------------------------------------------
+# --- searching all modules, for commands and `ciphermq.hsm` ---------------------------------------
 
 
 def find_address(module: str | None, name: str | None) -> TokenAddress:
@@ -215,11 +220,12 @@ def find_address(module: str | None, name: str | None) -> TokenAddress:
 def find_for(
     module: str | None, name: str | None, recorded: TokenAddress, key: ExpectedKey | None
 ) -> TokenAddress:
-    """Find the token that can decrypt a wrapped secret.
+    """Find the token that can decrypt a secret which was encrypted with a token's key.
 
-    The secret's file records the token (`recorded`, without a module) and its `key`. Return the
-    token that the user has chosen by `name`, or else any token that has the key. If the file
-    records no key, search by name alone. Raises the same errors as `find_address`.
+    `recorded` and `key` come from the secret's file, and describe the token and its key. If the
+    user has chosen a token by `name`, return that token. Otherwise return any token that has the
+    key. If the file describes no key, search by label or serial number alone. Raises the same
+    errors as `find_address`.
     """
     if key is None:
         return find_address(module, name or recorded.serial or recorded.label or None)

@@ -1,7 +1,7 @@
-"""Reads the attributes of objects on a token, and finds the public halves of its keys.
+"""Reads the attributes of objects on a token, and finds the public key for a private key.
 
 Most tools store a public key object beside the private key object. But some HSMs keep no public
-objects, and a key may have been imported without one. The public half then comes from the key's
+objects, and a key may have been imported without one. The public key then comes from the key's
 certificate or from attributes of the private object.
 """
 
@@ -37,7 +37,7 @@ CURVES: Final = {
 
 
 def how_to_add(key_id: str) -> str:
-    """Return advice for an error message: how to add a key's missing public half to a token."""
+    """Return advice, for an error message, on how to add a missing public key to a token."""
     return (
         f"add it with `pkcs11-tool --login --write-object PUBLIC.der --type pubkey --id {key_id}`, "
         "or its certificate with `--type cert`"
@@ -47,7 +47,7 @@ def how_to_add(key_id: str) -> str:
 def of_public_object(key: Any, name: str) -> PublicKey:
     """Return the public key in the token's public key object `key`.
 
-    Raises `TokenError`, whose message calls the key `name`, if CipherMQ can't use the key.
+    Raises `TokenError` if CipherMQ can't use the key. `name` names the key in the message.
     """
     if key.key_type is KeyType.RSA:
         try:
@@ -64,7 +64,7 @@ def of_public_object(key: Any, name: str) -> PublicKey:
 
 
 def of_certificates(certificates: Iterable[Any]) -> PublicKey | None:
-    """Return the public key in these certificate objects, or None if they have none or disagree."""
+    """Return the one public key in the token's `certificates`, or None if not exactly one."""
     found: list[PublicKey] = []
     for each in certificates:
         try:
@@ -111,13 +111,13 @@ def _ec(point: bytes, curve: ec.EllipticCurve) -> ec.EllipticCurvePublicKey:
 
 
 PUBLIC_KEY_INFO: Final = cast("Attribute", 0x129)
-"""The attribute CKA_PUBLIC_KEY_INFO, which holds a private key's public half, encoded as in a
-certificate.
+"""The attribute CKA_PUBLIC_KEY_INFO of a private key object. It holds the matching public key,
+encoded as in a certificate.
 """
 
 
 def mapper() -> AttributeMapper:
-    """Return the attribute mapper for a session.
+    """Return the python-pkcs11 `AttributeMapper` with which a session decodes attributes.
 
     Unlike python-pkcs11's default mapper, this one reads whatever other programs have stored:
     labels in any encoding, and vendor-specific kinds of objects and keys.

@@ -1,4 +1,4 @@
-"""A receiver's P-256 key on a token."""
+"""Decrypts session keys with a receiver's P-256 private key on a hardware token."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
 def receiving_point(public: PublicKey, name: str) -> bytes:
     """Return a P-256 public key as the uncompressed point that senders seal to.
 
-    Raises `TokenError`, whose message calls the key `name`, for any other kind of key.
+    Raises `TokenError` for any other kind of key. `name` names the key in the message.
     """
     if not isinstance(public, ec.EllipticCurvePublicKey) or public.curve.name != "secp256r1":
         raise TokenError(f"{name} can't be a receiver's: that must be on P-256")
@@ -52,7 +52,7 @@ class TokenOpener:
         """Look up the key with this id on `token`, test it, and return its opener.
 
         Raises `TokenKeyUnclear` if the id does not identify exactly one key. Raises `TokenError` if
-        the key is not on P-256, or if its public and private halves don't match.
+        the key is not on P-256, or if its public and private keys don't match.
         """
         name = f"the key {object_id.hex()} on {token}"
         opener = cls(token, object_id, receiving_point(token.public_key(object_id), name))

@@ -50,8 +50,8 @@ class Pin:
         return isinstance(other, Pin) and self._value == other._value
 
     def __hash__(self) -> int:
-        # Being hashable lets the table of refused PINs hold `Pin` objects as its keys, instead of
-        # plain text that a traceback would show.
+        # The table of refused PINs uses `Pin` objects as its keys, so they must be hashable. With
+        # plain strings as keys, a traceback could show a PIN.
         return hash(self._value)
 
     def __repr__(self) -> str:
@@ -80,8 +80,9 @@ def check_source(source: str, where: str) -> str:
 def read(source: str, base: Path) -> Pin:
     """Read the PIN from `source`. A relative path is resolved against `base`.
 
-    For the source ``prompt`` this reads $CIPHERMQ_PIN, because only commands can prompt the user.
-    Raises `PinError` if there is no PIN, and `IdentityError` for a file that other users may read.
+    Only the command-line tools can prompt the user. So for the source ``prompt``, this function
+    reads $CIPHERMQ_PIN instead. Raises `PinError` if there is no PIN, and `IdentityError` for a
+    file that other users may read.
     """
     if source.startswith(_FILE):
         return read_file(textfile.written_path(source.removeprefix(_FILE), base))
@@ -111,7 +112,7 @@ def from_environment(name: str = VARIABLE) -> Pin | None:
 def read_file(path: Path) -> Pin:
     """Return the PIN in the file's first non-blank line.
 
-    Only the file's owner may have access to it.
+    Raises `IdentityError` if the file can't be read, or if its permissions are too wide.
     """
     content = disk.read_private(path, limit=limits.MAX_KEY_FILE)
     try:

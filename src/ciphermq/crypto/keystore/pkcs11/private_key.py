@@ -25,8 +25,8 @@ from ciphermq.crypto.keystore.pkcs11.objects import get
 from ciphermq.errors import TokenError, WrapRefused
 
 _READABLE_RESULT: Final = {Attribute.SENSITIVE: False, Attribute.EXTRACTABLE: True}
-"""The attributes that allow reading ECDH's result. The result is a session object, which is never
-stored on the token, and is destroyed once it has been read.
+"""The attributes that let us read the shared secret which the token computes in ECDH. The token
+creates that secret as a temporary (session) object, which we destroy once we have read it.
 """
 _P256_BYTES: Final = 32
 _UNSUPPORTED: Final = (MechanismInvalid, MechanismParamInvalid, FunctionNotSupported)
@@ -37,7 +37,7 @@ class PrivateKey:
     """A private key on a token. Its methods raise python-pkcs11's errors, or `TokenError`."""
 
     def __init__(self, key: Any, session: Any, name: str) -> None:
-        """Wrap python-pkcs11's object `key`. Error messages call the key `name`."""
+        """Wrap python-pkcs11's key object. `name` names the key in error messages."""
         self._key = key
         self._session = session
         self._name = name
@@ -47,7 +47,7 @@ class PrivateKey:
     def sign(self, digest: bytes, pin: str | None) -> bytes:
         """Return the ECDSA signature over `digest`, in DER.
 
-        The signature's `s` may be the high or the low value, as the device returns it.
+        The signature is returned as the token made it: its `s` is not normalised to the low value.
         """
         self._check_right("sign", "CKA_SIGN", "--usage-sign")
         try:
@@ -78,7 +78,8 @@ class PrivateKey:
             shared: bytes = secret[Attribute.VALUE]
         finally:
             secret.destroy()
-        # Some devices drop leading zeros.
+        # Some devices drop the leading zero bytes of the shared secret, so pad it to its full
+        # length.
         return shared.rjust(_P256_BYTES, b"\0")
 
     def decrypt_oaep(self, ciphertext: bytes, pin: str | None) -> bytes:

@@ -5,8 +5,9 @@ does not survive a fork, and blocks for as long as the device does. So each modu
 thread. The thread starts at the first use, and again in a forked child. It loads the module and
 runs jobs one after the other. No other thread touches the module's objects.
 
-Callers wait for the result with a timeout. A call that hangs can't be cancelled: its caller gets
-`TokenAway`, and waiting jobs whose callers have timed out are dropped.
+Callers wait for a job's result with a timeout. A call into the module that hangs can't be
+cancelled, so its caller gets `TokenAway`. A queued job is skipped if its caller has already timed
+out.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ class ModuleThread:
     def __init__(self, path: str) -> None:
         self.path = path
         self.calls: Guarded[str, int] = Guarded()
-        """How many calls were made to tokens, by operation. These calls are the slow part."""
+        """The number of calls to tokens, by operation. They are counted because they are slow."""
         self.sessions: dict[tuple[TokenAddress, bool], TokenSession] = {}
         """The open sessions, keyed by the token's address (with label and serial number) and by
         whether the session has logged in. Only the module's thread may use them.
@@ -131,16 +132,17 @@ class ModuleThread:
 
     def _work(self) -> None:
         while True:
-            # The job is not assigned to a variable, which would keep the last job and its data in
-            # memory while the thread waits for the next.
+            # Don't assign the job to a variable. The variable would keep the finished job and its
+            # data in memory while the thread waits for the next job.
             self._jobs.get().run(self)
 
 
 _owners: Guarded[tuple[int, str], ModuleThread] = Guarded[
     tuple[int, str], ModuleThread
 ]().kept_at_forks()
-"""The modules' threads, by process id and module path. A forked child keeps its parent's entries
-too, so that garbage collection does not finalise the parent's module.
+"""The thread of each module, by process id and module path. A forked child keeps its parent's
+entries, although it doesn't use them. If it dropped them, garbage collection would finalise the
+parent's module.
 """
 
 
@@ -181,7 +183,9 @@ class KeyInfo(msgspec.Struct, frozen=True):
     wants_pin: bool = False
     """Whether the key needs the PIN for each use, and not only at the login."""
     public: bool = True
-    """Whether the key's public half is on the token too. CipherMQ can't use a key without it."""
+    """Whether the matching public key is on the token too. CipherMQ can't use a private key without
+    it.
+    """
 
 
 class TokenSession:
@@ -217,7 +221,7 @@ class TokenSession:
         return self._private[key_id]
 
     def public(self, key_id: bytes) -> PublicKey:
-        """Return the public half of the key with this id, from any object that contains it."""
+        """Return the public key with this id, from any object on the token that contains it."""
         with self.calling("find"):
             alone = not self._find(ObjectClass.PUBLIC_KEY, key_id) and (
                 self._find(ObjectClass.PRIVATE_KEY, key_id)
@@ -255,9 +259,10 @@ class TokenSession:
             return {get(each, Attribute.ID, b"") for each in found}
 
     def _public_elsewhere(self, key_id: bytes) -> PublicKey:
-        """Return the public half of a key from its private object or its certificate.
+        """Return a public key from its private key object or from its certificate.
 
-        This is for keys that have no public key object. Raises `TokenKeyUnclear` if neither has it.
+        This is for keys that have no public key object on the token. Raises `TokenKeyUnclear` if
+        neither of the other two objects contains the public key.
         """
         with self.calling("read"):
             found = self._find_public_elsewhere(key_id)
@@ -303,7 +308,8 @@ class TokenSession:
         try:
             with self.calling("find"):
                 list(self._session.get_objects({Attribute.CLASS: ObjectClass.PRIVATE_KEY}))
-                # Some modules still list the objects of an unplugged token, so ask its slot too.
+                # Some modules still list the objects of an unplugged token. So also ask the slot
+                # whether the token is there.
                 return TokenFlag.TOKEN_INITIALIZED in self._token.slot.get_token().flags
         except (Stale, TokenError):
             return False
@@ -335,7 +341,7 @@ class TokenSession:
     # --- changes: each in a read-write session of its own ----------------------------------------
 
     def make_p256(self, key_id: bytes, label: str, *, may: Sequence[str]) -> None:
-        """Make a P-256 key pair whose private half never leaves the token."""
+        """Generate a P-256 key pair on the token. The private key can't be exported."""
         private = {
             Attribute.SIGN: "sign" in may,
             Attribute.DERIVE: "derive" in may,
@@ -361,7 +367,7 @@ class TokenSession:
         self._write(make)
 
     def make_rsa(self, key_id: bytes, label: str, bits: int) -> None:
-        """Make an RSA key pair for decryption, whose private half never leaves the token."""
+        """Generate an RSA key pair for decryption. The private key can't be exported."""
 
         def make(session: Any) -> None:
             session.generate_keypair(
@@ -410,7 +416,7 @@ class TokenSession:
         self._write(bring)
 
     def destroy(self, key_id: bytes) -> None:
-        """Delete every object with this id, such as both halves of a key. There may be none."""
+        """Delete all objects with this id, such as a public and a private key, if there are any."""
         self._private.pop(key_id, None)
 
         def delete(session: Any) -> None:
@@ -425,8 +431,8 @@ class TokenSession:
 
     def _write(self, change: Callable[[Any], None]) -> None:
         with self.calling("write"):
-            # This session needs no PIN, because a login applies to all of the process's sessions on
-            # the token.
+            # Changes need a read-write session. It needs no PIN, because our existing login applies
+            # to all of the process's sessions on the token.
             session = self._token.open(rw=True, attribute_mapper=objects.mapper())
             try:
                 change(session)
@@ -434,8 +440,8 @@ class TokenSession:
                 session.close()
 
     def close(self) -> None:
-        """End the session, if the token still knows it."""
-        with suppress(PKCS11Error):  # a session is often closed because it has already failed
+        """Close the session, and ignore any error."""
+        with suppress(PKCS11Error):  # closing often fails, because the session is already broken
             self._session.close()
 
 

@@ -1,4 +1,4 @@
-"""A certificate's key on a token."""
+"""Signs with a certificate's private key on a hardware token."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class TokenSigningKey(ec.EllipticCurvePrivateKey):
 
     @classmethod
     def find(cls, token: Token, object_id: bytes) -> TokenSigningKey:
-        """Look up the key with this id on `token`, and test that it can sign for a certificate.
+        """Look up the key with this id on `token`, and test that it can be a certificate's key.
 
         Raises `TokenKeyUnclear` if the id does not identify exactly one key, and `TokenError` if
         the key is unsuitable.

@@ -8,8 +8,8 @@ it. Such a session is replaced once, silently. If the new session fails too, `To
 and the caller may try again later.
 
 A login applies to all sessions of a process, and a token that is already logged in does not check a
-PIN. So each `Token` logs out and in again at its first use, and only shares a session that was
-opened with the same PIN.
+PIN. A wrong PIN could therefore go unnoticed. So each `Token` object logs out and in again at its
+first use, and only shares a session that was opened with the same PIN.
 """
 
 from __future__ import annotations
@@ -45,13 +45,14 @@ T = TypeVar("T")
 _refused: Guarded[tuple[TokenAddress, Pin], str] = Guarded[
     tuple[TokenAddress, Pin], str
 ]().kept_at_forks()
-"""The error message for each token and PIN that was refused, in this process or before its fork.
-The token's address has both its label and its serial number.
+"""The PINs that tokens have refused, in this process or in its parent before the fork. Maps a
+token's address and a PIN to the error message, so that the PIN is never sent to that token again.
+Each address has both a label and a serial number.
 """
 
 
 class Token:
-    """One token, with its PIN."""
+    """A hardware token, together with the PIN for logging in to it."""
 
     def __init__(
         self, address: TokenAddress, pin: Pin | None, *, timeout: float = TOKEN_TIMEOUT
@@ -67,7 +68,9 @@ class Token:
         self._timeout = timeout
         self._expected: frozenset[lookup.ExpectedKey] = frozenset()
         self._serial = address.serial
-        """The serial number of the device that is known to be this token, or empty if unknown."""
+        """The serial number of the device that holds this token's keys, or empty if it is not known
+        yet.
+        """
         self.on_serial: Callable[[str], None] | None = None
         """A callback that gets the token's serial number when `check_private` first succeeds."""
         self._reached: TokenAddress | None = None
@@ -76,9 +79,10 @@ class Token:
         """
 
     def expect(self, key: lookup.ExpectedKey, serial: str = "") -> None:
-        """Add `key` to the keys by which `lookup` identifies the token before each login.
+        """Declare that the token should have `key`, so that no other token is sent the PIN.
 
-        `serial` is the serial number of the token on which the key was seen, if known.
+        `lookup` checks the expected keys before each login. `serial` is the serial number of the
+        token on which the key was seen, if known.
         """
         self._expected |= {key}
         self._serial = self._serial or serial
@@ -121,7 +125,7 @@ class Token:
     def sign(self, key_id: bytes, digest: bytes) -> bytes:
         """Return the ECDSA signature over `digest`, in DER.
 
-        The signature's `s` may be the high or the low value, as the device returns it.
+        The signature is returned as the token made it: its `s` is not normalised to the low value.
         """
         return self._do(
             lambda session: self._use(
@@ -161,10 +165,10 @@ class Token:
     ) -> bytes:
         """Call `use` with the key, and with the PIN if the key needs it for each use.
 
-        With `pin_first`, a key that is marked as needing the PIN gets it in the first call. Not
-        every token marks such keys. So if a call without the PIN fails for lack of a login, it is
-        repeated with the PIN. If the whole session is logged out, the token does not accept that
-        PIN either.
+        If the key's attributes say that it needs the PIN, and `pin_first` is set, the first call
+        gets the PIN. Otherwise the first call is made without it. But not every token marks the
+        keys that need a PIN, so a call that fails for lack of a login is repeated with the PIN. If
+        the whole session has been logged out, the second call fails too.
         """
         key = session.private(key_id)
         pin = self._pin
@@ -181,10 +185,10 @@ class Token:
     # --- reading --------------------------------------------------------------------------------
 
     def public_key(self, key_id: bytes) -> PublicKey:
-        """Return the public half of the key with this id.
+        """Return the public key with this id.
 
-        Raises `TokenKeyUnclear` unless there is exactly one. If there is no such key, the message
-        lists the keys that the token has.
+        Raises `TokenKeyUnclear` unless the token has exactly one such key. If there is no such key,
+        the message lists the keys that the token has.
         """
         return self._do(lambda session: session.public(key_id))
 
@@ -272,8 +276,8 @@ class Token:
             try:
                 result: T = work(session)
             except Stale:
-                # The token may be missing, or may have been reconnected. Only opening a new session
-                # shows which.
+                # The cached session no longer works. The token may have been unplugged, or
+                # unplugged and reconnected. Only opening a new session shows which.
                 del owner.sessions[session.address, has_pin]
                 session.close()
             else:
@@ -286,8 +290,8 @@ class Token:
             wants_pin = library.misses_login(stale) and session.answers()
             session.close()
             if wants_pin:
-                # The login has just succeeded, so waiting and retrying would not help. Raise an
-                # error that is not `TokenAway`.
+                # The token says that nobody is logged in, although the login has just succeeded.
+                # Waiting would not help, so don't raise `TokenAway`, after which callers retry.
                 raise TokenError(
                     f"{self.address} reports that no user is logged in, right after it accepted "
                     "the PIN: the key needs the PIN for each use, and the token accepts none for "
@@ -302,8 +306,8 @@ class Token:
             except TokenError as error:
                 if not library.is_logged_in(error):
                     raise
-            # Reinitialising the module ends the existing login, so that the token really checks
-            # this PIN.
+            # The process is already logged in to the token, so the token has not checked our PIN.
+            # Reinitialise the module to end that login, and log in again.
             owner.reinitialise()
             return self._replace_session(owner)
         except Stale as stale:

@@ -11,16 +11,16 @@ only the token can decrypt it. The file contains everything that decryption need
                 p256            HPKE (RFC 9180) to the token's P-256 key, as in batches
     nonce       not random, but the public key's fingerprint and a checksum of the fingerprint. It
                 identifies the token before the token gets a PIN. The fresh key encrypts only once,
-                so any nonce is safe. A new member for the fingerprint would make older readers
+                so any nonce is safe. A new field for the fingerprint would make older readers
                 refuse the file. Older files have a random nonce, which fails the checksum
     sealed      AES-256-GCM of the secret; all other members but nonce are its associated data
 
-OAEP uses SHA-1 because every device supports that, and SoftHSM supports no other hash. This is
+OAEP uses SHA-1 here because every device supports it, and SoftHSM supports no other hash. This is
 safe, since OAEP does not depend on collision resistance.
 
 PKCS#1 v1.5 is used only on request. An attacker who can send a token many ciphertexts and see how
-it refuses them can decrypt that padding without the key. The risk is limited here: a program
-decrypts a file once, at its start, and reveals only whether that worked.
+it refuses them can decrypt a ciphertext with that padding, without having the key. The risk is
+limited here: a program decrypts a file once, at its start, and reveals only whether that worked.
 """
 
 from __future__ import annotations
@@ -66,11 +66,11 @@ Method = Literal["rsa-oaep", "rsa-pkcs1-v1.5", "p256"]
 
 
 class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of a file that holds a wrapped secret."""
+    """The content of a file that holds a secret encrypted with a token's key."""
 
     method: Method
     purpose: str
-    """What the secret is for: a file wrapped for one purpose does not open for another."""
+    """What the secret is for. `open` refuses the file if its caller expects another purpose."""
     label: str
     """The token's label, to help find the token."""
     serial: str
@@ -97,8 +97,8 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def open(self, token: Token, purpose: str, what: str) -> bytes:
         """Decrypt the secret.
 
-        Raises `TokenAway`, or a subclass of `TokenError`. Raises `IdentityError`, whose message
-        calls the file `what`, if the secret was wrapped for another purpose or does not decrypt.
+        Raises `TokenAway`, or a subclass of `TokenError`. Raises `IdentityError` if the secret was
+        encrypted for another purpose or does not decrypt. `what` names the file in that error.
         """
         if self.purpose != purpose:
             raise IdentityError(f"{what} holds {self.purpose!r}, not {purpose!r}")
@@ -137,10 +137,10 @@ def seal(
     purpose: str,
     pkcs1: bool = False,
 ) -> Wrapped:
-    """Wrap `secret` for the key `object_id` on the token at `address`, without calling the token.
+    """Encrypt `secret` for the key `object_id` on the token at `address`, without using the token.
 
-    `public` is the key's public half, and its kind decides the method. For an RSA key, `pkcs1`
-    chooses PKCS#1 v1.5 instead of OAEP.
+    `public` is the public key of `object_id`, and its type decides the method. For an RSA key,
+    `pkcs1` chooses PKCS#1 v1.5 instead of OAEP.
     """
     key, nonce = os.urandom(_KEY_SIZE), _nonce(fingerprint(public))
     name = f"the key {object_id.hex()} on {address}"
@@ -165,7 +165,7 @@ def seal(
     )
     return msgspec.structs.replace(
         made,
-        # `_bound` is private to this module.
+        # `_bound` returns the associated data. It is private to this module, so we may call it.
         sealed=AESGCM(key).encrypt(nonce, secret, made._bound()),  # noqa: SLF001
     )
 
@@ -178,7 +178,7 @@ def wrap(
     purpose: str,
     pkcs1: bool = False,
 ) -> bytes:
-    """Wrap `secret` for the key `object_id` on `token`, and return the file's content.
+    """Encrypt `secret` for the key `object_id` on `token`, and return the file's content.
 
     The result is decrypted once as a test, so that nobody deletes the original of a secret that the
     token can't recover.
@@ -191,7 +191,7 @@ def wrap(
 
 
 def decode(data: bytes, what: str) -> Wrapped:
-    """Decode a file's content. Raises `IdentityError`, whose message calls the file `what`."""
+    """Decode a file's content, or raise `IdentityError`. `what` names the file in the message."""
     try:
         found = msgspec.msgpack.decode(strip_armour(HSM_WRAPPED, data), type=Wrapped)
     except UNDECODABLE as error:
@@ -202,5 +202,5 @@ def decode(data: bytes, what: str) -> Wrapped:
 
 
 def read(path: Path) -> Wrapped:
-    """Read the wrapped secret in the file `path`, without decrypting it."""
+    """Read the file `path`, which holds a token-encrypted secret, without decrypting the secret."""
     return decode(disk.read_private(path, limit=limits.MAX_KEY_FILE), str(path))
