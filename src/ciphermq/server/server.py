@@ -271,7 +271,7 @@ class Server:
         self._serving = True
         self._record_start(where)
         self.web.start_history()
-        self._remind()
+        self._log_expiry_warnings()
         self._watch(self._settings.tls.reload_seconds)
         _log.info("ready", address=address.format_address(where))
         disk = engine.disk()
@@ -473,9 +473,11 @@ class Server:
         if self._failure is not None and not self._failure.done():
             self._failure.set_exception(error)
 
-    def _remind(self) -> None:
+    def _log_expiry_warnings(self) -> None:
         """Log the certificates and CRLs that expire soon, at the start and every day."""
-        self._reminder = asyncio.get_running_loop().call_later(limits.DAY, self._remind)
+        self._reminder = asyncio.get_running_loop().call_later(
+            limits.DAY, self._log_expiry_warnings
+        )
         for warning in self._tls.warnings(self._now_ms()):
             _log.warning(warning)
 

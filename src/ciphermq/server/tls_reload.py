@@ -92,7 +92,7 @@ class TlsReloader(Reloader):
         # read looks new at the next check.
         self._seen = self._stamps()
         state = load(files, tls_1_2=tls_1_2, renewed=renewed)
-        self._of_files = state.verifier
+        self._file_verifier = state.verifier
         """A verifier with only the CRLs from the file `crl_path`, and none from clients or other
         servers.
         """
@@ -149,11 +149,11 @@ class TlsReloader(Reloader):
         """
         async with self._changing:
             verifier = self.current.verifier
-            of_files = verifier.copy() if self._of_files is verifier else self._of_files
+            of_files = verifier.copy() if self._file_verifier is verifier else self._file_verifier
             before = _in_effect(verifier)
             if not verifier.merge(crls, self._now_ms()):
                 return False
-            self._of_files, self._cache = of_files, self._cache or store
+            self._file_verifier, self._cache = of_files, self._cache or store
         if changed := _in_effect(verifier) != before:
             self._log_adopted(verifier.crl_number, client)
         await self.cache_crls()
@@ -237,7 +237,7 @@ class TlsReloader(Reloader):
             return await self._use_newer_crls()
         if await self._changed_meanwhile(stamps):
             return False
-        self.current, self._of_files, self._refused = new, of_files, None
+        self.current, self._file_verifier, self._refused = new, of_files, None
         self.counters.add("tls_reloads")
         self._log_reload(new)
         return True
@@ -248,7 +248,9 @@ class TlsReloader(Reloader):
         Such a CRL is in `crl_path`, or was kept earlier, for example because of a future date.
         """
         in_use = self.current.verifier.revocation_lists
-        return crl_merge.merge(in_use, self._of_files.revocation_lists, self._now_ms()) != in_use
+        return (
+            crl_merge.merge(in_use, self._file_verifier.revocation_lists, self._now_ms()) != in_use
+        )
 
     def _was_refused_for(self, reason: str) -> bool:
         """Return whether the last refusal had the same cause as `reason`.
@@ -327,7 +329,7 @@ class TlsReloader(Reloader):
         for crl in _waiting(of_files.revocation_lists, new.verifier):
             crl.check_current(now_ms, skew=0)
         # Refuse an older CRL, which would readmit clients that were revoked since.
-        of_files.check_not_older(self._of_files if self._cache else self.current.verifier)
+        of_files.check_not_older(self._file_verifier if self._cache else self.current.verifier)
         self._keep_for_restart(new.verifier, of_files.revocation_lists)
         return self._with_crls_cached(new, stamps), of_files
 

@@ -41,9 +41,9 @@ together. A full table has at least this many slices. An overflow drops the olde
 forgets at most a sixteenth of the batches.
 """
 _SLICE_MS: Final = 2000
-_HALF: Final = 16
+_ID_SIZE: Final = 16
 """The size in bytes of an id, and of a fingerprint."""
-_WHOLE: Final = 2 * _HALF
+_WHOLE: Final = 2 * _ID_SIZE
 _ROW: Final = _WHOLE + 2
 _FORGOTTEN: Final = b"\xff\xff"
 """Marks a row of the deduplication table as deleted. It replaces the row's client number."""
@@ -152,12 +152,12 @@ class Dedup:
 
     def find(self, client: str, batch_id: int) -> int | None:
         """Return the fingerprint of the client's batch with that id; None if not remembered."""
-        key = batch_id.to_bytes(_HALF, "big")
+        key = batch_id.to_bytes(_ID_SIZE, "big")
         found = self._locate(client, key)
         if found is None:
             return None
         slice_, at = found
-        return int.from_bytes(self._contents(slice_)[1][at + _HALF : at + _WHOLE], "big")
+        return int.from_bytes(self._contents(slice_)[1][at + _ID_SIZE : at + _WHOLE], "big")
 
     def _locate(self, client: str, key: bytes) -> tuple[Slice, int] | None:
         """Return the part of the table that has the batch id `key`, and the row's byte offset."""
@@ -211,7 +211,10 @@ class Dedup:
             slice_ = self._begin(lsn, now)
             self._closed = False
         self._put(
-            slice_, client, batch_id.to_bytes(_HALF, "big"), fingerprint.to_bytes(_HALF, "big")
+            slice_,
+            client,
+            batch_id.to_bytes(_ID_SIZE, "big"),
+            fingerprint.to_bytes(_ID_SIZE, "big"),
         )
         slice_.newest_ms = max(slice_.newest_ms, now)
         while self.entries > self._most and len(self._slices) > 1:
@@ -260,7 +263,7 @@ class Dedup:
 
     def forget(self, client: str, batch_id: int) -> None:
         """Forget a batch that was not stored."""
-        key = batch_id.to_bytes(_HALF, "big")
+        key = batch_id.to_bytes(_ID_SIZE, "big")
         while (found := self._locate(client, key)) is not None:
             slice_, at = found
             if slice_.ref is not None:
@@ -331,14 +334,14 @@ class Dedup:
         slice_ = self._begin(lsn, record.newest_ms)
         for client, packed in record.seen.items():
             for at in range(0, len(packed), _WHOLE):
-                key = packed[at : at + _HALF]
+                key = packed[at : at + _ID_SIZE]
                 # Skip a batch that is known already. That happens if a crash interrupted the
                 # compaction that wrote this record, so that the batch's own record is still in the
                 # journal.
                 if self._locate(client, key) is None:
                     if len(slice_.rows) == _MAX_ROWS * _ROW:
                         slice_ = self._begin(lsn, record.newest_ms)
-                    self._put(slice_, client, key, packed[at + _HALF : at + _WHOLE])
+                    self._put(slice_, client, key, packed[at + _ID_SIZE : at + _WHOLE])
         self._closed = True
 
     def recovered(self, now: int) -> None:
@@ -385,7 +388,7 @@ class Dedup:
         for row, at in enumerate(range(0, len(rows), _ROW)):
             if rows.startswith(_FORGOTTEN, at + _WHOLE):
                 continue
-            mixed = hash(rows[at : at + _HALF])
+            mixed = hash(rows[at : at + _ID_SIZE])
             index[mixed & mask] += pack(mixed >> _TAG_SHIFT & _MAX_ROWS, row, number)
             restored.count += 1
         self.entries += restored.count

@@ -32,7 +32,7 @@ handler must not keep the consumer from other messages.
 
 
 _TIMEOUT_QUANTUM_MS: Final = 50
-_TAGS_A_MS: Final = 20
+_TAG_TIME_SHIFT: Final = 20
 """Delivery tags count up from the broker's start time in ms, shifted left by this many bits. That
 allows a million tags for each millisecond.
 """
@@ -87,7 +87,7 @@ class Deliveries:
 
         Otherwise a late ack from before a restart could settle another delivery with the same tag.
         """
-        self._first_tag = self._last_tag = now << _TAGS_A_MS
+        self._first_tag = self._last_tag = now << _TAG_TIME_SHIFT
 
     # --- consumers ----------------------------------------------------------------------------
 

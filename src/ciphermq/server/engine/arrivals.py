@@ -51,12 +51,12 @@ class Arrivals:
         self._left: dict[str, int] = {}
         self._held: dict[_HeldPublish, None] = {}
         self._refused: dict[str, asyncio.TimerHandle] = {}
-        self._going = 0
+        self._released = 0
         """How many publishes may proceed, but have not been resumed by the event loop yet."""
 
     def __bool__(self) -> bool:
         """Whether publishes must go through `wait`, for older messages or to keep their order."""
-        return bool(self._left or self._refused or self._going)
+        return bool(self._left or self._refused or self._released)
 
     # --- for what moves the messages ----------------------------------------------------------
 
@@ -76,12 +76,12 @@ class Arrivals:
             return
         before: list[_HeldPublish] = []
         for held in list(self._held):
-            if self._may_go(held.client, held.queues, before):
+            if self._may_proceed(held.client, held.queues, before):
                 del self._held[held]
                 if not held.future.done():
                     held.future.set_result(None)
                     held.goes = True
-                    self._going += 1
+                    self._released += 1
             else:
                 before.append(held)
 
@@ -94,7 +94,7 @@ class Arrivals:
     def require(self, queue: str) -> None:
         """Raise `Unavailable` if messages are still to come into the queue from another engine."""
         if queue in self._left:
-            raise self._why(queue)
+            raise self._refusal(queue)
 
     async def wait(self, client: str, queues: Iterable[str]) -> None:
         """Wait until a client may publish to these queues. Calls return in their original order.
@@ -103,10 +103,10 @@ class Arrivals:
         """
         wanted = frozenset(queues)
         if client in self._refused:
-            raise self._why(*wanted)
-        if self._may_go(client, wanted, self._held):
-            if self._going:
-                await self._go_last()
+            raise self._refusal(*wanted)
+        if self._may_proceed(client, wanted, self._held):
+            if self._released:
+                await self._yield_to_released()
             return
         loop = asyncio.get_running_loop()
         held = _HeldPublish(client, wanted, loop.create_future())
@@ -117,17 +117,19 @@ class Arrivals:
         finally:
             timer.cancel()
             self._held.pop(held, None)
-            self._going -= held.goes
+            self._released -= held.goes
 
-    async def _go_last(self) -> None:
+    async def _yield_to_released(self) -> None:
         """Let the publishes run first that have just finished waiting, because they are older."""
-        self._going += 1
+        self._released += 1
         try:
             await asyncio.sleep(0)
         finally:
-            self._going -= 1
+            self._released -= 1
 
-    def _may_go(self, client: str, queues: frozenset[str], before: Iterable[_HeldPublish]) -> bool:
+    def _may_proceed(
+        self, client: str, queues: frozenset[str], before: Iterable[_HeldPublish]
+    ) -> bool:
         """Whether a publish has no older messages or earlier publishes to wait for."""
         return self._left.keys().isdisjoint(queues) and not any(
             each.client == client and each.queues & queues for each in before
@@ -139,13 +141,13 @@ class Arrivals:
         for held in [each for each in self._held if each.client == client]:
             del self._held[held]
             if not held.future.done():
-                held.future.set_exception(self._why(*held.queues))
+                held.future.set_exception(self._refusal(*held.queues))
         if (before := self._refused.get(client)) is not None:
             before.cancel()
         loop = asyncio.get_running_loop()
         self._refused[client] = loop.call_later(_REFUSAL_WINDOW, self._refused.pop, client)
 
-    def _why(self, *queues: str) -> Unavailable:
+    def _refusal(self, *queues: str) -> Unavailable:
         name = next((each for each in queues if each in self._left), queues[0])
         return Unavailable(
             f"queue {name!r} is being moved to this engine, and {self.left(name)} older messages "

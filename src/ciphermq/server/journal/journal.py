@@ -161,7 +161,7 @@ class Journal:
             recovered = recover(
                 self._files, self._directory, replay, self._usage, resume, bounds, self._reserve
             )
-            self._go_on_after(recovered, bounds)
+            self._create_writer(recovered, bounds)
         except OSError as error:
             self.close()
             raise failed(self._directory, error) from error
@@ -170,7 +170,7 @@ class Journal:
             raise
         return recovered.report
 
-    def _go_on_after(self, recovered: Recovered, bounds: BoundsFile) -> None:
+    def _create_writer(self, recovered: Recovered, bounds: BoundsFile) -> None:
         self._next_lsn = recovered.last.lsn + 1 if recovered.last is not None else 1
         if recovered.tail is not None:
             self._space_left = self._segment_size - recovered.tail.end

@@ -24,7 +24,7 @@ _YIELD_AFTER: Final = 0.000_5
 """If the writer thread has been in a system call for more than this many seconds, it is probably
 waiting for the GIL, and the event loop yields to it.
 """
-_MOMENT: Final = 0.000_1
+_YIELD_FOR: Final = 0.000_1
 """Seconds for which the event loop blocks, so that the writer thread can take the GIL. A sleeping
 thread wakes up in half that time.
 """
@@ -80,7 +80,7 @@ class WriterPriority:
         if now - self._call_began < _YIELD_AFTER or now < self._next:
             return
         self._progress.acquire(blocking=False)  # discard any earlier sign of the writer's progress
-        if self._progress.acquire(timeout=_MOMENT):
+        if self._progress.acquire(timeout=_YIELD_FOR):
             self._pause = _FIRST_PAUSE
         else:
             self._next = clock.source.monotonic() + self._pause

@@ -30,7 +30,7 @@ _OWN: Final = {
     "authority": "the CA's certificate",
     "revocation_list": "the CRL",
 }
-_KNOWN: Final = (
+_CLIENTS_NOTE: Final = (
     "These have a registered key, or have connected since the broker's start. Nobody can send to a "
     "client or group whose key has expired."
 )
@@ -106,7 +106,7 @@ async def identities(
         [Column("what"), Column("expires", "until")],
         [[_OWN[what], end_ms] for what, end_ms in tls.current.expiries_ms().items()],
     )
-    return PageView("Identities", tables=[replace(clients, note=_KNOWN), own], filter=True)
+    return PageView("Identities", tables=[replace(clients, note=_CLIENTS_NOTE), own], filter=True)
 
 
 def _state(client: MonitoredClient) -> str:

@@ -32,7 +32,7 @@ _LENGTHS: Final = {"all": "messages", "unacked": "messages_unacked", "delayed": 
 _LOW_DISK: Final = 0.1
 """The page warns if less than this fraction of the disk is free, as the Prometheus alert rules do.
 """
-_ABANDONED_AFTER_MS: Final = 15 * 60 * 1000
+_OLD_AFTER_MS: Final = 15 * 60 * 1000
 """How long messages may wait in a queue before the page warns, as the Prometheus alert rules do."""
 _MAX_NAMED: Final = 5
 
@@ -135,7 +135,7 @@ class BrokerPage:
         stuck = [
             info
             for info in queues
-            if info.consumers and 0 < oldest_ms(info.spec.name) < now_ms - _ABANDONED_AFTER_MS
+            if info.consumers and 0 < oldest_ms(info.spec.name) < now_ms - _OLD_AFTER_MS
         ]
         warnings += [
             f"A message in {info.spec.name} is over 15 minutes old: "
@@ -145,7 +145,7 @@ class BrokerPage:
         abandoned = [
             info
             for info in queues
-            if not info.consumers and 0 < info.oldest_ms < now_ms - _ABANDONED_AFTER_MS
+            if not info.consumers and 0 < info.oldest_ms < now_ms - _OLD_AFTER_MS
         ]
         warnings += [
             f"Messages in {info.spec.name} have waited for over 15 minutes, and no receiver is "

@@ -142,7 +142,7 @@ class JournalStore:
         self._loop: asyncio.AbstractEventLoop
         self._broker: Broker
         self._payloads: PayloadCache | None = None
-        self._acks_wait = False
+        self._defers_acks = False
         """Whether acks are deferred until another record is appended or `write_acks` is called."""
         self._ack_timer: asyncio.TimerHandle | None = None
         self._probe_timer: asyncio.TimerHandle | None = None
@@ -270,7 +270,7 @@ class JournalStore:
             on_refused=lambda lsns, error: post(self._on_refused, lsns, error),
             on_failed=lambda error: post(self._on_failed, error),
         )
-        self._acks_wait = True
+        self._defers_acks = True
         self._probe_timer = loop.call_later(_PROBE_EVERY, self._probe)
 
     def _probe(self) -> None:
@@ -284,7 +284,7 @@ class JournalStore:
 
     def stop_waiting(self) -> None:
         """Write every ack at once from now on, because the engine stops."""
-        self._acks_wait = False
+        self._defers_acks = False
         self.write_acks()
         self.space.stop()
         if self._probe_timer is not None:
@@ -298,7 +298,7 @@ class JournalStore:
         An ack is deferred, and written together with the next other record if one comes soon. On
         its own the ack would need a sync, for which the next batch would have to wait.
         """
-        deferred = kind == RecordKind.ACK and self._acks_wait
+        deferred = kind == RecordKind.ACK and self._defers_acks
         try:
             lsn = self.journal.append(
                 kind, meta, payload, essential=kind in _COMPACTION_KINDS, deferred=deferred
