@@ -106,7 +106,9 @@ def _engine_parts(settings: ServerSettings, catalog: Catalog, lender: SpaceLende
     # If the file that records a move between engines can't be written, only log the error. A server
     # with a full disk must still start, so that clients can receive.
     except OSError as error:
-        _log.error("the note of the move can't be changed", reason=str(error))
+        _log.error(
+            "the file that records the move of the queues can't be written", reason=str(error)
+        )
     note = file.read()
     if kind == "embedded" and (note is None or not note.under_way):
         return EngineParts(embedded)

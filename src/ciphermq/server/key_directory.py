@@ -313,7 +313,7 @@ class KeyDirectory:
         """Note that a record can't be read; return whether this is the first failure."""
         if news := self._unread.failed(name):
             _log.error(
-                "a record may have changed and can't be read: it is not used for now",
+                "a key record may have changed and can't be read: it is not used for now",
                 record=name or "(all)",
                 reason=str(error),
             )

@@ -283,7 +283,9 @@ class LostNames:
                     # Don't warn if none of the directories is writable. The broker has already
                     # warned of that, because it keeps a copy of its marker file in the same places.
                     if not failed and error.errno not in (errno.EROFS, errno.EACCES, errno.ENOENT):
-                        _log.warning("the list of names can't be written", reason=str(error))
+                        _log.warning(
+                            "the list of queues and exchanges can't be written", reason=str(error)
+                        )
                         failed = True
             starting = False
             await asyncio.sleep(pause)

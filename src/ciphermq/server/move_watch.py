@@ -73,7 +73,9 @@ def abandon_move(file: MoveFile, error: Exception) -> bool:
     except (CipherMQError, OSError) as problem:
         # A full disk may have caused both the failed start and this error. Only log it, because
         # clients must still be able to receive.
-        _log.error("the note of the move can't be changed", reason=str(problem))
+        _log.error(
+            "the file that records the move of the queues can't be written", reason=str(problem)
+        )
     _log.error(
         "the queues can't move; the server goes on as before", reason=reason, exc_info=not expected
     )

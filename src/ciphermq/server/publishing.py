@@ -140,7 +140,7 @@ class PublishHandler:
             try:
                 header = read_header(sealed)
             except BatchError as error:
-                raise BadRequest(f"this is no sealed batch: {error}") from error
+                raise BadRequest(f"this is not a sealed batch: {error}") from error
             if header.sender != self._client:
                 raise AccessRefused(
                     f"{self._client!r} may not publish a batch whose sender is {header.sender!r}"

@@ -180,7 +180,9 @@ class Session:
         if frame.now_ms and abs(off_ms) > limits.CLOCK_SKEW * 1000:
             self._other_clock_ms = frame.now_ms - clock.steady()
             _log.warning(
-                "a client's clock is wrong, or this one is", seconds=off_ms // 1000, **fields
+                "a client's clock is wrong, or the broker's is: check both clocks",
+                seconds=off_ms // 1000,
+                **fields,
             )
 
     def follow_clock(self) -> None:

@@ -282,7 +282,7 @@ class TlsReloader(Reloader):
         await asyncio.to_thread(self._keep_for_restart, verifier, found)
         if changed:
             number = verifier.crl_number
-            _log.warning("the newer CRL is used anyway", number=number)
+            _log.warning("the newer CRL is used although the reload failed", number=number)
             self._audit.note("new revocation list", revocation_list=number)
         return changed
 

@@ -13,7 +13,7 @@ def narrowings(client: str, before: Access, after: Access) -> Iterator[str]:
     if after.is_administrator(client):
         return
     if before.is_administrator(client):
-        yield "it is no administrator any more"
+        yield "it is no longer an administrator"
     if before.default_exchange_open and not after.default_exchange_open:
         yield "it needs a rule to publish to another client's queue, for replies and receipts too"
     if after.refuses_foreign_dead_letters and not before.refuses_foreign_dead_letters:

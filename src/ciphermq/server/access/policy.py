@@ -403,9 +403,11 @@ def queue_to_declare(name: str, client: str) -> Resource:
     if (payload := parse_queue(name)) is not None:
         return Resource(ResourceKind.PAYLOAD, name, payload[0])
     if reply_queue_owner(name) not in (None, client):
-        raise AccessRefused(f"{name!r} can't be declared: only its client has replies come there")
+        raise AccessRefused(
+            f"{name!r} can't be declared: it is reserved for another client's replies"
+        )
     if receipt_queue_owner(name) not in (None, client):
-        raise AccessRefused(f"{name!r} can't be declared: only its client has receipts come there")
+        raise AccessRefused(f"{name!r} can't be declared: it is another client's receipt queue")
     if topic_subscriber(name) not in (None, client):
         raise AccessRefused(f"{name!r} can't be declared: it is reserved for its subscriber")
     return Resource(ResourceKind.QUEUE, name, client)
@@ -492,7 +494,7 @@ def _why_allowed(relation: Relation) -> str:
 
 def _why_refused(allowed: Relation, resource: Resource) -> str:
     if not resource.owner and resource.kind in (ResourceKind.QUEUE, ResourceKind.EXCHANGE):
-        return "there is none of that name, or it is the administrators'"
+        return "there is none of that name, or it belongs to the administrators"
     if allowed == _MEMBER:
         return "only its members may, and the group's owner says who they are"
     if allowed == _OWNER:

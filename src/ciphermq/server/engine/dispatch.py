@@ -277,7 +277,7 @@ class Dispatch:
         batch = held.entry.batch
         self.damaged += 1
         _log.error(
-            "a stored batch is damaged and set aside",
+            "a stored batch is damaged on the disk, and can't be delivered",
             batch_id=batch.batch_id,
             sender=batch.sender,
             queue=held.entry.queue.spec.name,

@@ -153,7 +153,9 @@ class BrokerPage:
             for info in heapq.nlargest(_MAX_NAMED, abandoned, key=lambda info: info.messages_ready)
         ]
         if more := sum(max(0, len(each) - _MAX_NAMED) for each in (paused, stuck, abandoned)):
-            warnings.append(f"Queues lists {more:,} more that are paused or have old messages.")
+            warnings.append(
+                f"The page Queues lists {more:,} more that are paused or have old messages."
+            )
         return warnings
 
     def _charts(self) -> list[Chart]:

@@ -55,7 +55,7 @@ async def trace(context: ServerContext, client: str, frame: Trace) -> Row | None
     elif is_batch_id(frame.batch_id):
         row = await context.catalog.trace(frame.batch_id)
     else:
-        raise BadRequest(f"{frame.batch_id[:16].hex()!r} is no batch id")
+        raise BadRequest(f"{frame.batch_id[:16].hex()!r} is not a batch id")
     if row is None:
         return None
     batch = Resource(ResourceKind.BATCH, owner=str(row["client"]))

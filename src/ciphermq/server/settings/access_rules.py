@@ -56,7 +56,7 @@ def parse_object(text: str) -> ObjectPattern:
     if text == "broker":
         return ObjectPattern("broker", "")
     if kind not in ("queue", "exchange") or not colon:
-        raise ValueError(f"{text!r} is no object: write queue:NAME, exchange:NAME or broker")
+        raise ValueError(f"{text!r} is not an object: write queue:NAME, exchange:NAME or broker")
     if not name:
         if kind == "exchange":
             raise ValueError("the default exchange is opened and closed by default_exchange")
@@ -75,7 +75,7 @@ def parse_question(action: str, text: str) -> ObjectPattern:
     possible = [each for each in ACTIONS if each in APPLICABLE[wanted.kind]]
     if action not in possible:
         raise ValueError(
-            f"{action!r} is nothing that can be done with {wanted}; possible: {', '.join(possible)}"
+            f"{action!r} is not an action for {wanted}; possible: {', '.join(possible)}"
         )
     return wanted
 

@@ -141,5 +141,5 @@ class EngineSection(Section):
             "engine.password", self.password, self.password_path, self.password_command
         )
         if not secret:
-            raise ConfigError("engine.password is missing: give it or password_path")
+            raise ConfigError("engine.password is missing: set it, or set engine.password_path")
         return secret

@@ -50,7 +50,7 @@ def parse_address(value: Any, default_port: int = DEFAULT_PORT) -> Address:
     if not host or any(character.isspace() for character in host):
         raise ValueError("the host is missing or has spaces in it")
     if not port.isascii() or not port.isdigit() or int(port) > _MAX_PORT:
-        raise ValueError(f"{port!r} is no port")
+        raise ValueError(f"{port!r} is not a valid port")
     return Address(host, int(port))
 
 
@@ -62,7 +62,7 @@ def _split(text: str, default_port: str) -> tuple[str, str]:
             raise ValueError("the bracket is not closed, or something other than a port follows it")
         return host, rest[1:] if rest else default_port
     if text.count(":") > 1:
-        raise ValueError("an IPv6 address stands in brackets, like [::1]:7443")
+        raise ValueError("put an IPv6 address in brackets, like [::1]:7443")
     host, colon, port = text.partition(":")
     return host, port if colon else default_port
 

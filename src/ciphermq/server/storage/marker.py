@@ -181,7 +181,9 @@ def record(settings: ServerSettings, config: Path, catalog: str) -> None:
         if _write_copies(outer_paths(settings, config), marker, inner):
             write_marker(inner, inner_marker)
     except (OSError, JournalDamaged, JournalFailed) as error:
-        _log.warning("the marker can't be written", path=str(inner), reason=str(error))
+        _log.warning(
+            "the data directory's marker file can't be written", path=str(inner), reason=str(error)
+        )
 
 
 def _warn_of_one_volume(copy: Path, inner: Path, beside_config: Path) -> None:

@@ -58,7 +58,9 @@ def read_names(path: Path) -> NameList | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, *UNDECODABLE) as error:
-        _log.warning("the list of names can't be read", path=str(path), reason=str(error))
+        _log.warning(
+            "the list of queues and exchanges can't be read", path=str(path), reason=str(error)
+        )
         return NameList()
 
 

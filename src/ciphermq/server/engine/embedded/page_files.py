@@ -219,7 +219,7 @@ class PageFiles:
             if not self._failed:
                 self._failed = True
                 _log.warning(
-                    "waiting messages need more memory: the disk takes no pages",
+                    "waiting messages need more memory, because they can't be moved to the disk",
                     directory=str(self.directory),
                     reason=error.strerror,
                 )
