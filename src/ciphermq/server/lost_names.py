@@ -323,7 +323,10 @@ def _copy(names: NameList | None) -> NameList | None:
 
 
 def _is_short_lived(queue: str) -> bool:
-    """Whether a queue is created on demand: for dead letters, replies or a payload's chunks."""
+    """Whether a queue is created on demand: for dead letters, replies or a payload's chunks.
+
+    Such a name needs no reservation, because no other client can declare it.
+    """
     return bool(queue.startswith(DEAD_PREFIX) or reply_queue_owner(queue) or parse_queue(queue))
 
 

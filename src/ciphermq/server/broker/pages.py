@@ -201,7 +201,7 @@ class Pager:
         )
 
     def _move(self, queue: Queue, entries: list[QueueEntry]) -> None:
-        """Move entries from memory into a new page on disk. They must be sorted by position."""
+        """Move entries into a new page on disk. They must be sorted, and pass `_is_plain`."""
         rows: list[PageRow] = []
         for entry in entries:
             batch = entry.batch

@@ -40,7 +40,7 @@ class TimerWheel(Generic[T]):
         return len(self._due) + sum(map(len, self._buckets.values()))
 
     def add(self, at_ms: int, item: T) -> None:
-        """Add an item that is due at `at_ms`. It may become due a little later, never earlier."""
+        """Add an item that becomes due at `at_ms`, rounded up to the wheel's resolution."""
         tick = -(-at_ms // self._quantum)
         bucket = self._buckets.get(tick)
         if bucket is None:

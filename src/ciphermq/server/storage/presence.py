@@ -1,7 +1,8 @@
 """Shows whether a server is running, by a lock that ends with the server's process.
 
 A server holds a shared lock on its `storage.directory`, even while it restarts with another engine.
-The kernel releases the lock when the process exits.
+The kernel releases the lock when the process exits. The file that records a move between engines
+can't show this, because it outlasts a crash.
 """
 
 from __future__ import annotations
