@@ -103,7 +103,10 @@ Item = JournalEntry | Rotate | Drop | Probe | Lend | Stop
 
 
 class JournalWriter:
-    """Runs in the writer thread, and handles the records and commands in `queue` in order."""
+    """Runs in the writer thread, and handles the records and commands in `queue` in order.
+
+    Only `open`, `record_closed` and `close` run outside that thread.
+    """
 
     def __init__(
         self,

@@ -54,8 +54,8 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
         done.append(f"the old catalog is in {_set_aside(storage.catalog)}")
         catalog = ""
     elif found.unchecked is not None or storage.settings is None:
-        # The catalog could not be checked, or its configuration is unknown. So the marker file
-        # keeps naming the same catalog as before, unless we can see that it is gone.
+        # If the catalog could not be checked, the marker file keeps naming the same catalog as
+        # before. Without a configuration, a catalog in PostgreSQL can't be checked either.
         former = next((each.catalog for each in found.markers.values()), "")
         catalog = former if found.unchecked or former.startswith(POSTGRES) else catalog
     key = storage.settings.storage.at_rest_key_path if storage.settings else None
