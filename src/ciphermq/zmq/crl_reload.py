@@ -32,7 +32,7 @@ class CrlReloadingContext(ssl.SSLContext):
     """A context whose CRLs are in a file that may be replaced. See `follow_crls`."""
 
     _path: Path
-    _aside_path: Path | None
+    _postdated_path: Path | None
     _in_files: dict[Path, tuple[tuple[int, int, int], list[RevocationList]]]
     """For each CRL file, its modification time, inode and size when it was last read, and the CRLs
     that were found in it.
@@ -41,7 +41,7 @@ class CrlReloadingContext(ssl.SSLContext):
     _crls: tuple[RevocationList, ...]
     _loaded: set[bytes]
     """The CRLs, in DER, that are in use and have been loaded into OpenSSL."""
-    _next_look: float
+    _next_check: float
     _next_warning: float
 
     def follow(self, path: Path, authority: Path, set_aside: Path | None = None) -> None:
@@ -52,7 +52,7 @@ class CrlReloadingContext(ssl.SSLContext):
         """
         self._path = path
         self._authorities = x509.load_pem_x509_certificates(authority.read_bytes())
-        self._aside_path, self._in_files = set_aside, {}
+        self._postdated_path, self._in_files = set_aside, {}
         self._crls, self._loaded = (), set()
         self._next_warning = time.monotonic() + limits.DAY
         self.look()
@@ -68,19 +68,19 @@ class CrlReloadingContext(ssl.SSLContext):
 
         A router calls this several times a second.
         """
-        if time.monotonic() >= self._next_look:
+        if time.monotonic() >= self._next_check:
             self.look()
 
     def look(self) -> None:
         """Load new CRLs from the file; once a day, warn of those that expire soon."""
         now = time.monotonic()
-        self._next_look = now + limits.TRUST_POLL
+        self._next_check = now + limits.TRUST_POLL
         found = self._read(self._path)
         # On the first call, the file's CRLs count as in use whatever their dates, because the
         # caller has already loaded them.
         used = self._crls or found
-        if self._aside_path is not None and os.path.exists(self._aside_path):  # noqa: PTH110
-            found = found + self._read(self._aside_path)
+        if self._postdated_path is not None and os.path.exists(self._postdated_path):  # noqa: PTH110
+            found = found + self._read(self._postdated_path)
         self._crls = crl_merge.merge(used, found, clock.now_ms())
         try:
             self._load()

@@ -23,7 +23,7 @@ _RECOVERY: Final = 60.0
 dead connections, or none at all.
 """
 
-_EXCUSED: Final = 3
+_MOST_BLAMED_ON_OUTAGE: Final = 3
 """How many failures of one message are blamed on a recent outage, although the database answers
 again. Those failures don't count as delivery attempts.
 
@@ -69,7 +69,7 @@ class OutageProbe:
     def __init__(self, own: OwnConnection) -> None:
         self._own = own
         self._lock = threading.Lock()
-        self._excused: dict[str, int] = {}
+        self._blamed: dict[str, int] = {}
 
     def is_outage(self, error: BaseException, message_id: str) -> bool:
         """Return whether `error` is due to a database outage. See `RemoteInbox.is_outage`."""
@@ -90,13 +90,17 @@ class OutageProbe:
             down = isinstance(answer, InboxError) and answer.temporary and self._own.has_connected
             return down or failures.is_database_failure(error)
         if full:  # a connection or disk space may have become free just before the probe
-            return self._excuses(message_id)
+            return self._blame_outage(message_id)
         recovering = clock.source.monotonic() - self._own.interrupted_at < _RECOVERY
-        return recovering and any(map(failures.is_temporary, errors)) and self._excuses(message_id)
+        return (
+            recovering
+            and any(map(failures.is_temporary, errors))
+            and self._blame_outage(message_id)
+        )
 
-    def _excuses(self, message_id: str) -> bool:
+    def _blame_outage(self, message_id: str) -> bool:
         with self._lock:
-            count = self._excused[message_id] = self._excused.pop(message_id, 0) + 1
-            if len(self._excused) > _REMEMBERED:
-                del self._excused[next(iter(self._excused))]
-        return count <= _EXCUSED
+            count = self._blamed[message_id] = self._blamed.pop(message_id, 0) + 1
+            if len(self._blamed) > _REMEMBERED:
+                del self._blamed[next(iter(self._blamed))]
+        return count <= _MOST_BLAMED_ON_OUTAGE

@@ -128,7 +128,7 @@ class PendingMessages:
         """
         self._store = store
         self._clock = clock
-        self._passing = passing
+        self._delay_clock = passing
         self._mark = mark
         self._due: defaultdict[str, list[_Due]] = defaultdict(list)
         """For each queue, a heap of the stored messages that wait for delivery. All other stored
@@ -221,7 +221,7 @@ class PendingMessages:
     def take(self, queue: str, flusher: AckFlusher) -> Batch | None:
         """Take the next pending batch of `queue` that is due, or return None if there is none."""
         heap = self._due[queue]
-        while heap and heap[0].at <= self._passing():
+        while heap and heap[0].at <= self._delay_clock():
             due = heapq.heappop(heap)
             rows = self._store.ask(
                 "SELECT open, tries, origin, plaintext FROM ciphermq_inbox_pending WHERE seq = ?",
@@ -243,7 +243,7 @@ class PendingMessages:
 
     def now(self) -> float:
         """Return the time on the clock that measures delays."""
-        return self._passing()
+        return self._delay_clock()
 
     def deliver_at(self, at: float, seq: int, origin: DeliveryInfo, bits: Bitmap) -> None:
         """Schedule messages that no receiver holds any more for delivery at the time `at`."""
@@ -287,7 +287,7 @@ class PendingMessages:
                 self.reject(seq, origin, those, verdict.reason, f"requeued {level} times")
                 rejected |= those
             else:
-                self.deliver_at(self._passing() + verdict.delay, seq, origin, those)
+                self.deliver_at(self._delay_clock() + verdict.delay, seq, origin, those)
         return rejected
 
     def reject(

@@ -116,8 +116,8 @@ class Inbox(InboxBase):
             self._unclaim()
             raise
         # Measure delays on a monotonic clock, unless the caller has supplied its own clock.
-        self._passing = from_source(time.monotonic if clock is time.time else clock)
-        self._kept = PendingMessages(self._store, self._clock, self._passing, self._mark)
+        self._delay_clock = from_source(time.monotonic if clock is time.time else clock)
+        self._kept = PendingMessages(self._store, self._clock, self._delay_clock, self._mark)
         try:
             self._rows = InboxTables(
                 self._store,
@@ -279,7 +279,7 @@ class Inbox(InboxBase):
             arrivals, lambda each: self.store_payloads and not each.messages.in_pieces
         ):
             if kept:
-                batches += self._keep(list(some), teller)
+                batches += self._store_and_ack(list(some), teller)
                 continue
             # Look all batches up before filtering any, because filtering acks duplicates and starts
             # to track the other messages. If a lookup fails, the caller passes all batches again.
@@ -313,7 +313,7 @@ class Inbox(InboxBase):
             self._store.sync_log()
         return done
 
-    def _keep(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
+    def _store_and_ack(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
         """Store the new messages in one transaction, and then ack all arrived messages to the
         broker.
         """
@@ -373,7 +373,7 @@ class Inbox(InboxBase):
 
     def next_due(self, queue: str) -> float | None:
         at = self._kept.next_due(queue) if self.store_payloads else None
-        return None if at is None else max(0.0, at - self._passing())
+        return None if at is None else max(0.0, at - self._delay_clock())
 
     def waiting(self, queue: str, wake: Callable[[], None]) -> AbstractContextManager[None]:
         return self._kept.waiting(queue, wake)

@@ -239,7 +239,7 @@ class InboxTables:
         if carrier is None or origin.carrier is None:
             return 0
         known = {} if known is None else known
-        if (key := _name_of(carrier)) not in known:
+        if (key := _cache_key(carrier)) not in known:
             try:
                 known[key] = self.done(carrier)
             except DuplicateConflict:
@@ -257,7 +257,7 @@ class InboxTables:
             if not bits:
                 continue
             if (carrier := _carrier_of(origin)) is not None and origin.carrier is not None:
-                _, others = carriers.get(key := _name_of(carrier), (carrier, 0))
+                _, others = carriers.get(key := _cache_key(carrier), (carrier, 0))
                 carriers[key] = carrier, others | bits << origin.carrier.start
             self.mark(replace(origin, carrier=None), bits)
         for carrier, bits in carriers.values():
@@ -423,7 +423,7 @@ class InboxTables:
         return int(rows[0][0]) if rows else 0
 
 
-def _name_of(carrier: DeliveryInfo) -> tuple[object, ...]:
+def _cache_key(carrier: DeliveryInfo) -> tuple[object, ...]:
     return carrier.queue, carrier.receiver, carrier.sender, carrier.batch_id, carrier.digest
 
 

@@ -33,7 +33,7 @@ _FLUSHED_TOGETHER: Final = 8
 """How many finished batches are collected for one commit of the Inbox, since each commit costs a
 disk sync.
 """
-_RUNS_AS_ONE: Final = 16
+_RUNS_PER_BATCH: Final = 16
 """A batch from an Outbox is split into smaller groups of messages, called runs. A finished run
 counts towards `_FLUSHED_TOGETHER` as a fraction of a batch, but at least as 1 / this number.
 """
@@ -408,7 +408,7 @@ class AckFlusher:
         self._on_done = on_done or (lambda _: None)
         # Acks are collected so that they can share one Inbox commit. Without an Inbox, flush after
         # each batch, because the connection to the broker collects acks by itself.
-        self._enough = 1 if memory is None else _FLUSHED_TOGETHER
+        self._flush_threshold = 1 if memory is None else _FLUSHED_TOGETHER
         self._held: dict[int, BatchAcks] = {}
         self._by_batch: defaultdict[BatchKey, list[BatchAcks]] = defaultdict(list)
         self._unflushed: dict[int, BatchAcks] = {}
@@ -429,7 +429,7 @@ class AckFlusher:
         """Start to track a batch that the receiver has got."""
         self._held[id(settling)] = settling
         if self.memory is not None:
-            self._by_batch[_batch_of(settling.origin)].append(settling)
+            self._by_batch[_batch_key(settling.origin)].append(settling)
 
     def unacked(self, origin: DeliveryInfo) -> Bitmap:
         """Return the messages of this batch that are still in flight from another delivery.
@@ -438,7 +438,7 @@ class AckFlusher:
         connection has ended don't count.
         """
         bits = 0
-        for settling in self._by_batch.get(_batch_of(origin), ()):
+        for settling in self._by_batch.get(_batch_key(origin), ()):
             if not settling.delivery.lost:
                 bits |= settling.open | settling.acked
         return bits
@@ -460,11 +460,11 @@ class AckFlusher:
 
     def has_unflushed(self, origin: DeliveryInfo, bits: Bitmap) -> bool:
         """Return whether the ack of one of these messages waits for the Inbox's commit."""
-        return any(each.acked & bits for each in self._by_batch.get(_batch_of(origin), ()))
+        return any(each.acked & bits for each in self._by_batch.get(_batch_key(origin), ()))
 
     def holds_another(self, origin: DeliveryInfo) -> bool:
         """Return whether a different batch with the same sender and id is in flight here."""
-        held = self._by_batch.get(_batch_of(origin), ())
+        held = self._by_batch.get(_batch_key(origin), ())
         return any(each.origin.digest != origin.digest for each in held)
 
     def duplicate(self, origin: DeliveryInfo, bits: Bitmap) -> None:
@@ -485,10 +485,10 @@ class AckFlusher:
         if origin.receipts and bits and self.memory is not None and self._on_settled is not None:
             self._on_settled(origin, bits, rejected)
 
-    def _let_go(self, settling: BatchAcks) -> None:
+    def _stop_tracking(self, settling: BatchAcks) -> None:
         if self._held.pop(id(settling), None) is None or self.memory is None:
             return
-        batch = _batch_of(settling.origin)
+        batch = _batch_key(settling.origin)
         self._by_batch[batch].remove(settling)
         if not self._by_batch[batch]:
             del self._by_batch[batch]
@@ -501,7 +501,7 @@ class AckFlusher:
         if not settling.open:
             origin = settling.origin
             share = 1 if origin.carrier is None else origin.count / origin.carrier.count
-            self._finished += max(share, 1 / _RUNS_AS_ONE)
+            self._finished += max(share, 1 / _RUNS_PER_BATCH)
         if settling.acked:
             if settling.committed and settling.origin.receipts:
                 self._answer(settling)
@@ -509,7 +509,7 @@ class AckFlusher:
             self._unflushed[id(settling)] = settling
             # While the application's transaction is open, a SQLite Inbox can't commit other acks.
             must_wait = settling.in_transaction and self.memory is not None
-            if self._finished >= self._enough and not must_wait:
+            if self._finished >= self._flush_threshold and not must_wait:
                 self.flush()
                 return
             if begins:
@@ -517,11 +517,11 @@ class AckFlusher:
             # Reporting the number of waiting acks means a sum over all unflushed batches. Doing
             # that for each small part (run) of an Outbox's batch would take quadratic time, so
             # report only after several such parts.
-            is_due = share > 1 / _RUNS_AS_ONE or not len(self._unflushed) % _RUNS_AS_ONE
+            is_due = share > 1 / _RUNS_PER_BATCH or not len(self._unflushed) % _RUNS_PER_BATCH
             if is_due and not settling.open:
                 self._report_done(sum(each.acked.bit_count() for each in self._unflushed.values()))
         elif not settling.open:
-            self._let_go(settling)
+            self._stop_tracking(settling)
 
     def _answer(self, settling: BatchAcks) -> None:
         """Send the receipts of committed messages now, without waiting for the flush of their acks.
@@ -550,7 +550,7 @@ class AckFlusher:
         else:
             self._unflushed.pop(id(settling), None)
             if not settling.open:
-                self._let_go(settling)
+                self._stop_tracking(settling)
 
     def transaction_ended(self, settling: BatchAcks) -> None:
         """Send the acks that were held back while an Inbox transaction of this batch was open.
@@ -620,7 +620,7 @@ class AckFlusher:
             if origin.sighting is not None and self.numbers is not None:
                 self.numbers.acked(origin, bits, stored=self.memory is not None)
             if not (settling.open or settling.acked):
-                self._let_go(settling)
+                self._stop_tracking(settling)
         for delivery, bits in carriers.items():  # one ack frame for each batch of the broker
             delivery.ack(bits)
         if not self._unflushed:
@@ -641,7 +641,7 @@ class AckFlusher:
                 settling.release()
 
 
-def _batch_of(origin: DeliveryInfo) -> BatchKey:
+def _batch_key(origin: DeliveryInfo) -> BatchKey:
     return origin.queue, origin.sender, origin.batch_id
 
 

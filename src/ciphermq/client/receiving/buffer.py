@@ -231,7 +231,7 @@ class ReceiveBuffer:
                 for arrival in arrivals
             ]
         else:
-            if self._may_repeat_acked():
+            if self._may_duplicate_acked():
                 self._flusher.flush()
             self._ready += self.inbox.admit(arrivals, self._flusher)
         self.unadmitted = []
@@ -241,7 +241,7 @@ class ReceiveBuffer:
 
         If this is cancelled, the batches stay in `unadmitted`.
         """
-        if self._may_repeat_acked():
+        if self._may_duplicate_acked():
             await background.wait()
         self._ready += await background.inbox.admit_async(self.unadmitted, self._flusher)
         self.unadmitted = []
@@ -258,7 +258,7 @@ class ReceiveBuffer:
                 self.unadmitted += split(self.gaps.sighted(arrival) if self.gaps else arrival)
         return self.unadmitted
 
-    def _may_repeat_acked(self) -> bool:
+    def _may_duplicate_acked(self) -> bool:
         """Return whether an opened batch may repeat an acked message that the Inbox has not
         recorded yet.
 

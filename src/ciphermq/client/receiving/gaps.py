@@ -55,7 +55,7 @@ message counts are up to 5 s old, and a crashed server's messages return 5 s lat
 """
 
 _SLOWEST: Final = 5 * GAP_CHECK
-_LOOK_AGAIN: Final = 60.0
+_CONSUMER_CHECK: Final = 60.0
 _CLOCK_NOISE_MS: Final = 1000
 """A sender's clock counts as ahead only if it leads by more than this."""
 _LOGGED_RANGES: Final = 8
@@ -165,11 +165,11 @@ class GapWatch:
         self._options = options
         self.timeout = options.timeout
         self._strict = options.whole_stream is True
-        self._off = options.whole_stream is False or self._queue.startswith(ids.DEAD_PREFIX)
+        self._disabled = options.whole_stream is False or self._queue.startswith(ids.DEAD_PREFIX)
         if ids.group_owner(self._queue) and not (self._strict or isinstance(inbox, RemoteInbox)):
             # This is a group's queue, so other members take messages from it too, even while this
             # receiver isn't running. Their messages would look missing here.
-            self._off = True
+            self._disabled = True
         self._wake = wake
         self.reviewed = False
         """Whether a check for gaps has loaded the record of the sequence numbers seen so far, or
@@ -193,8 +193,8 @@ class GapWatch:
         self._waited = 0.0
         self._empty_since: float | None = None
         self._checked_at = 0.0
-        self._look_at = clock.source.monotonic() + _LOOK_AGAIN
-        if inbox is not None and not self._off:
+        self._consumer_check_at = clock.source.monotonic() + _CONSUMER_CHECK
+        if inbox is not None and not self._disabled:
             # Schedule a check, since an earlier receiver may have left missing numbers in the
             # Inbox. With `whole_stream=True` the check runs at once, because it stores the time
             # from which every message is expected.
@@ -263,7 +263,9 @@ class GapWatch:
         return said_ms - lead_ms
 
     def _watches(self, origin: DeliveryInfo) -> bool:
-        if self._off or not (self._strict or self._inbox is not None or self._counts.sees_others):
+        if self._disabled or not (
+            self._strict or self._inbox is not None or self._counts.sees_others
+        ):
             return False
         if origin.exchange:
             # A queue doesn't get an exchange's messages while it is not bound to that exchange, so
@@ -372,15 +374,19 @@ class GapWatch:
         self._forget_arrived(missing)
         if not missing:
             self._pause = GAP_CHECK
-            if self._reader and not self._strict and clock.source.monotonic() >= self._look_at:
+            if (
+                self._reader
+                and not self._strict
+                and clock.source.monotonic() >= self._consumer_check_at
+            ):
                 # Look for other consumers even while nothing is missing. Otherwise a consumer that
                 # was active long ago would be noticed only at the next gap. It would be assumed to
                 # have taken the missing messages, and the gap would not be reported.
-                self._look_at = clock.source.monotonic() + _LOOK_AGAIN
+                self._consumer_check_at = clock.source.monotonic() + _CONSUMER_CHECK
                 if self._counts.sees_others:
                     yield self._counts.look()
             if self._counts.contested:
-                yield from self._review(self._restarts)
+                yield from self._review(self._restart_unless_shared)
                 self._counts.contested = False
             return False
         look: QueueLook | None = yield self._counts.look()
@@ -402,7 +408,7 @@ class GapWatch:
             # An earlier receiver of this Inbox noticed other consumers of the queue. They have
             # probably gone on taking messages since that receiver stopped, so expect only messages
             # sent from now on.
-            self._restarts(streams)
+            self._restart_unless_shared(streams)
         if not self._strict and not isinstance(self._inbox, RemoteInbox | None):
             self._compare_switches(streams)
         return streams.missing()
@@ -462,7 +468,7 @@ class GapWatch:
     def _close(
         self, streams: SeenStreams, suspects: Missing, look: QueueLook, lost: Missing
     ) -> None:
-        if self._counts.contested and self._restarts(streams):
+        if self._counts.contested and self._restart_unless_shared(streams):
             return
         found = streams.close(suspects)
         if self._strict or not look.expires:
@@ -471,7 +477,7 @@ class GapWatch:
             count = sum(map(spans.count, found.values()))
             _log.info("missing messages may have expired", queue=self._queue, messages=count)
 
-    def _restarts(self, streams: SeenStreams) -> bool:
+    def _restart_unless_shared(self, streams: SeenStreams) -> bool:
         """Expect only messages sent from now on, because other consumers have taken some.
 
         Return True. Do nothing and return False if those consumers share this Inbox, or with

@@ -49,7 +49,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.bitmap import Bitmap
 
-_AT_ONCE: Final = 8
+_CHUNKS_AT_ONCE: Final = 8
 """Chunks that are asked for at a time: 8 MB, which keeps broker and receiver busy."""
 _PAUSE: Final = 0.5
 """Seconds until fetching resumes after the broker could not read a chunk."""
@@ -230,7 +230,7 @@ class ArrivalQueue:
         sender = arrival.origin.sender
         if manifest is None or sender is None:
             raise PayloadIncomplete("the message has no manifest")
-        parts = await self._parts(sender, manifest)
+        parts = await self._assembly(sender, manifest)
         while True:
             await self._read_chunks(delivery, arrival.origin.queue, sender, manifest, parts)
             if parts.chunks < manifest.chunks:
@@ -251,7 +251,7 @@ class ArrivalQueue:
             return arrival._replace(messages=messages, delivery=FileDelivery(delivery, parts))
         return arrival._replace(messages=messages)
 
-    async def _parts(self, sender: str, manifest: PayloadManifest) -> Assembly:
+    async def _assembly(self, sender: str, manifest: PayloadManifest) -> Assembly:
         if self._kept is not None and self._kept[0] == (sender, manifest):
             return self._kept[1]
         self.drop()
@@ -273,7 +273,7 @@ class ArrivalQueue:
     ) -> None:
         reading: deque[asyncio.Task[bytes]] = deque()
         loop = asyncio.get_running_loop()
-        most, following = _AT_ONCE, parts.chunks + 1
+        most, following = _CHUNKS_AT_ONCE, parts.chunks + 1
         writing: asyncio.Task[None] | None = None
         try:
             while parts.chunks < manifest.chunks:
@@ -345,11 +345,11 @@ class ArrivalQueue:
 class FileDelivery:
     """Settles a message whose payload is in a file, and deletes that file on an ack or reject."""
 
-    __slots__ = ("_delivery", "_parts")
+    __slots__ = ("_assembly", "_delivery")
 
     def __init__(self, delivery: DeliveryHolder, parts: FileAssembly) -> None:
         self._delivery = delivery
-        self._parts = parts
+        self._assembly = parts
 
     @property
     def lost(self) -> bool:
@@ -361,27 +361,27 @@ class FileDelivery:
         lost = self._delivery.lost
         self._delivery.ack(bits)
         if lost:
-            self._parts.close()
+            self._assembly.close()
         else:
-            in_background(self._parts.remove)
+            in_background(self._assembly.remove)
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
         """Nack the message, and delete the file unless the message is requeued."""
         self._delivery.nack(bits, requeue=requeue, reason=reason, detail=detail)
         if requeue:
-            self._parts.close()
+            self._assembly.close()
         else:
-            in_background(self._parts.remove)
+            in_background(self._assembly.remove)
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
         """Requeue the message, and keep the file for its redelivery."""
         self._delivery.requeue_later(bits, delay=delay, tried=tried)
-        self._parts.close()
+        self._assembly.close()
 
     def release(self, bits: Bitmap) -> None:
         """Release the message, and keep the file for the next receiver on this machine."""
         self._delivery.release(bits)
-        self._parts.close()
+        self._assembly.close()
 
 
 def is_chunked(arrival: UnsealedBatch) -> bool:

@@ -98,7 +98,7 @@ class _Unsent(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Owed:
+class _PendingReceipts:
     answered: asyncio.Future[None]
     """Completed when the first attempt to send these receipts has ended."""
     sent_at: float = 0.0
@@ -133,12 +133,12 @@ class ReceiptSender:
         self._sealer = sealer
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
-        self._owed: dict[ReceiptAddress, _Owed] = {}
+        self._owed: dict[ReceiptAddress, _PendingReceipts] = {}
         self._tasks: dict[ReceiptAddress, asyncio.Task[None]] = {}
         """One task for each destination of receipts, so that one sender's full receipt queue
         doesn't delay the receipts for other senders.
         """
-        self._sending: dict[ReceiptAddress, _Owed] = {}
+        self._sending: dict[ReceiptAddress, _PendingReceipts] = {}
         self._retained = 0
         """The total `weight` of the receipts that wait for a retry."""
         self._closed = False
@@ -152,7 +152,7 @@ class ReceiptSender:
         which, keyed = (origin.batch_id, not rejected), ids.is_keyed(origin.batch_id)
         with self._lock:
             if begins := address not in self._owed:
-                self._owed[address] = _Owed(self._loop.create_future())
+                self._owed[address] = _PendingReceipts(self._loop.create_future())
             owed = self._owed[address]
             owed.bits[which] = owed.bits.get(which, 0) | bits
             owed.reached_ms = max(owed.reached_ms, origin.created_ms)
@@ -172,10 +172,10 @@ class ReceiptSender:
         origin = arrival.origin
         runs = arrival.numbering.runs if arrival.numbering else ()
         if any(ids.is_keyed(run.batch_id or origin.batch_id) for run in runs):
-            return partial(self._last_keyed, _address_of(origin))
+            return partial(self._pending_keyed_receipt, _address_of(origin))
         return None
 
-    def _last_keyed(self, address: ReceiptAddress) -> asyncio.Future[None] | None:
+    def _pending_keyed_receipt(self, address: ReceiptAddress) -> asyncio.Future[None] | None:
         """Return a future for the newest unconfirmed receipt of a message with an ordering key.
 
         An ack waits for that future. Return None if the ack need not wait.
@@ -279,7 +279,7 @@ class ReceiptSender:
             return not retries
         return True
 
-    async def _linger(self, owed: _Owed) -> None:
+    async def _linger(self, owed: _PendingReceipts) -> None:
         for _ in range(_MOST_LINGERS):
             notes = owed.notes
             with suppress(TimeoutError):

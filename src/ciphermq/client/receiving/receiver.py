@@ -110,7 +110,7 @@ class Receiver:
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()
         self._affinity = Affinity()
-        self._asking = asyncio.Lock()
+        self._wait_lock = asyncio.Lock()
         self._timer: asyncio.TimerHandle | None = None
         self._flush_at = math.inf
         """When `_timer` is due, or infinity if no flush is pending."""
@@ -314,7 +314,7 @@ class Receiver:
             await self._steps.close()
         # Skip the last check for gaps if another task still waits for a message, since that task
         # may be running a check.
-        checks = isinstance(error, Exception | None) and not self._asking.locked()
+        checks = isinstance(error, Exception | None) and not self._wait_lock.locked()
         if checks and self._gaps.needs_last_check:
             await self._gaps.check_async()
 
@@ -397,7 +397,7 @@ class Receiver:
         source, buffer = self._source, self._buffer
         if not (source.stopping or buffer.over) and (found := look()) is not None:
             return found  # the usual case, which needs no lock and no deadline
-        async with self._asking:
+        async with self._wait_lock:
             if self._closed:
                 raise UsageError("this receiver is closed")
             deadline = None if self._timeout is None else clock.source.monotonic() + self._timeout

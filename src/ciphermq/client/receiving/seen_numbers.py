@@ -39,7 +39,7 @@ WATCHED_RANGES: Final = 512  # limit
 oldest and the newest are kept.
 """
 
-_READERS: Final = 4
+_REMEMBERED_READERS: Final = 4
 
 Missing = dict[tuple[str, bytes], Spans]
 """Ranges of missing sequence numbers, by the sender's client id and the stream's id."""
@@ -175,7 +175,7 @@ class SeenStreams(msgspec.Struct, array_like=True):
                 spans.of(span for each in some for span in each.settled),
                 spans.of(span for each in some for span in each.vouched),
             )
-        self.readers = dict(list(self.readers.items())[-_READERS:])
+        self.readers = dict(list(self.readers.items())[-_REMEMBERED_READERS:])
         self._evict()
 
     def _start(self, sighting: Sighting) -> int:

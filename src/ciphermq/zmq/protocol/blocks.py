@@ -118,13 +118,13 @@ class PartsReader:
         self._most = most
         self._block = memoryview(b"")
         self._size = 0
-        self._have = 0
+        self._buffered = 0
         self._large: LargeReader | None = None
         self.replaced: Replaced | None = None
         """The old session that the peer has asked this session to replace. The caller resets this
         to None when it has handled that request.
         """
-        self._begun = False
+        self._had_block = False
 
     @property
     def mid_block(self) -> bool:
@@ -141,7 +141,7 @@ class PartsReader:
         if self._large is not None:
             return self._large.free_space()
         if self._size:
-            return self._block[self._have :]
+            return self._block[self._buffered :]
         return self._scratch
 
     def filled(self, size: int) -> list[Parts]:
@@ -156,8 +156,8 @@ class PartsReader:
             return [parts]
         if not self._size:
             return self._split(self._scratch[:size])
-        self._have += size
-        if self._have < self._size:
+        self._buffered += size
+        if self._buffered < self._size:
             return []
         block, self._block, self._size = self._block, memoryview(b""), 0
         return self._split(block)
@@ -168,7 +168,7 @@ class PartsReader:
         at, end = 0, len(data)
         while at < end:
             if end - at < _BLOCK.size:
-                self._await(data[at:], _BLOCK.size)
+                self._buffer_incomplete(data[at:], _BLOCK.size)
                 break
             length, kind = _BLOCK.unpack_from(data, at)
             if length > self._most:
@@ -178,18 +178,18 @@ class PartsReader:
                 at += self._begin_large(found, data[at:], length)
                 continue
             if body + length > end:
-                self._await(data[at:], _BLOCK.size + length)
+                self._buffer_incomplete(data[at:], _BLOCK.size + length)
                 break
             at = body + length
             found += self._messages(kind, data[body:at])
         return found
 
-    def _await(self, start: memoryview, size: int) -> None:
+    def _buffer_incomplete(self, start: memoryview, size: int) -> None:
         """Copy the start of an incomplete block into a buffer of `size` bytes."""
         self._block = lazy_buffer(size).getbuffer()  # bytearray(size) would commit all the memory
         self._block[: len(start)] = start
         self._size = size
-        self._have = len(start)
+        self._buffered = len(start)
 
     def _begin_large(self, found: list[Parts], data: memoryview, length: int) -> int:
         """Read the start of a large message; returns how many bytes of `data` were used."""
@@ -200,9 +200,9 @@ class PartsReader:
         if need > length:
             raise MalformedFrame("a block of a large message whose index is cut off")
         if len(body) < need:
-            self._await(data, _BLOCK.size + need)
+            self._buffer_incomplete(data, _BLOCK.size + need)
             return len(data)
-        self._begun = True
+        self._had_block = True
         reader = LargeReader(body[:need], length - need)
         parts, taken = reader.take(body[need:])
         if parts is None:
@@ -212,7 +212,7 @@ class PartsReader:
         return _BLOCK.size + need + taken
 
     def _messages(self, kind: int, body: memoryview) -> list[Parts]:
-        begun, self._begun = self._begun, True
+        begun, self._had_block = self._had_block, True
         if kind == SMALL:
             try:
                 return _DECODER.decode(body)

@@ -129,11 +129,11 @@ class DealerMachine:
         self._failed = False
         self._attempts = 0
         """Consecutive failed handshakes."""
-        self._trying_from: float | None = None
+        self._attempts_since: float | None = None
         """When the current series of handshake attempts began."""
         self._context = context
         self._kind = kind
-        self._strict = kind is not PacketKind.DATA
+        self._is_req = kind is not PacketKind.DATA
         """Whether this is a REQ, which alternates requests and answers. It is cached because every
         `send` checks it, and in Python 3.11 an enum member lookup costs as much as queuing a
         message."""
@@ -148,7 +148,7 @@ class DealerMachine:
         self._not_before = 0.0
         self._delay = 0.0
         self._wanted = False
-        self._greets = False
+        self._connects_eagerly = False
         """Whether to begin a session even before the application sends or receives."""
         self._used = False
         """Whether a message has been queued or received."""
@@ -156,7 +156,7 @@ class DealerMachine:
         """Whether queued messages must wait for the new session that is being opened. This is the
         case if the current session has been idle for so long that the server may have dropped it.
         """
-        self._expecting = False
+        self._awaits_answer = False
         self._timed_out = False
         self.error: CipherMQError | None = None
         """The error that ended a session, until `raise_error` has raised it."""
@@ -164,11 +164,11 @@ class DealerMachine:
         """How many messages were unacknowledged when their session ended with `error`."""
         self.awaits_acks = False
         """Whether a close or a drain is waiting for the server's acknowledgements."""
-        self._harmless = False
+        self._ended_gracefully = False
         """Whether `error` only says that the server ended the session gracefully. Closing the
         socket then doesn't raise it.
         """
-        self._alerts: list[list[Buffer]] = []
+        self._end_notices: list[list[Buffer]] = []
         self._scratch = memoryview(bytearray(limits.NETWORK_BUFFER))
 
     # --- for the application ------------------------------------------------------------------
@@ -202,8 +202,8 @@ class DealerMachine:
         """The number of sent messages that the server has not acknowledged. For a REQ, it is 1
         while a sent request is unanswered.
         """
-        if self._strict:
-            return int(self._expecting and not self.waiting.messages)
+        if self._is_req:
+            return int(self._awaits_answer and not self.waiting.messages)
         return sum(endpoint.unacknowledged for endpoint in list(self._live.values()))
 
     @property
@@ -211,7 +211,7 @@ class DealerMachine:
         """Whether a close should wait for an acknowledgement. A REQ doesn't wait for its answer
         once the application has stopped waiting for it.
         """
-        if self._strict and (self._timed_out or self.error is not None):
+        if self._is_req and (self._timed_out or self.error is not None):
             return False
         return self.unacknowledged > 0
 
@@ -224,7 +224,7 @@ class DealerMachine:
             and not self.waiting.messages
             and not current.busy
             and self._next is None
-            and not self._alerts
+            and not self._end_notices
             and len(self._live) == 1
         )
 
@@ -256,17 +256,17 @@ class DealerMachine:
 
         A REQ must receive its answer before it sends again.
         """
-        if not self._strict:
+        if not self._is_req:
             return self.waiting.put(parts)
         if self._kind is PacketKind.BARE:
             check_bare(parts)
-        if self._expecting or self.inbox:
+        if self._awaits_answer or self.inbox:
             if not self._timed_out:
                 raise UsageError("a REQ socket has to receive its answer before it sends again")
             self._abandon_request()
         self._timed_out = False
         size = self.waiting.put(parts)
-        self._expecting = True
+        self._awaits_answer = True
         return size
 
     def timed_out(self) -> None:
@@ -280,11 +280,11 @@ class DealerMachine:
 
         Otherwise a late answer could be mistaken for the answer to the next request.
         """
-        if self._expecting and self._current is not None:
+        if self._awaits_answer and self._current is not None:
             self._reset(self._current, "it has stopped waiting for its answer")
             self._failed = True
-        self._trying_from = None
-        self._expecting = False
+        self._attempts_since = None
+        self._awaits_answer = False
         self.waiting.take()
         self.inbox.clear()
 
@@ -295,14 +295,14 @@ class DealerMachine:
 
     def greet(self) -> None:
         """Begin a DEALER's session now, so that the server knows the client and can send first."""
-        self._greets = not self._strict
+        self._connects_eagerly = not self._is_req
 
     def open(self) -> None:
         """Ask for a session although there is nothing to send, so that a message can be received.
 
         Raises `UsageError` if a REQ has sent no request, and so would wait for ever.
         """
-        if self._strict and not (self._expecting or self.inbox or self.error):
+        if self._is_req and not (self._awaits_answer or self.inbox or self.error):
             raise UsageError("a REQ socket has to send a request before it receives its answer")
         self._wanted = True
         self._note_use()
@@ -311,11 +311,11 @@ class DealerMachine:
         """Raise the error that ended a session since the last call, once."""
         if self.error is not None:
             error, self.error = self.error, None
-            self._harmless, self.lost = False, 0
-            if self._strict:
+            self._ended_gracefully, self.lost = False, 0
+            if self._is_req:
                 # The request has failed, so drop it. If it were still sent, its answer would be
                 # mistaken for the next request's.
-                self._expecting = False
+                self._awaits_answer = False
                 self.waiting.take()
             raise error
 
@@ -325,7 +325,7 @@ class DealerMachine:
         A graceful end by the server is no error in two cases: if the server had acknowledged all
         messages, or if a close or a drain was already waiting for the acknowledgements.
         """
-        if not self._harmless:
+        if not self._ended_gracefully:
             self.raise_error()
 
     def take(self) -> None:
@@ -338,7 +338,7 @@ class DealerMachine:
 
         A REQ does nothing here, because its only acknowledgement is the answer to its request.
         """
-        if not self._strict:
+        if not self._is_req:
             for endpoint in self._live.values():
                 if endpoint.unacknowledged:
                     endpoint.session.ask_soon()
@@ -350,11 +350,11 @@ class DealerMachine:
         """
         if self._kind is PacketKind.BARE:
             return
-        if self._expecting and self._current is not None:
+        if self._awaits_answer and self._current is not None:
             self._reset(self._current, "it was closed before its answer came")
         if not self.inbox:
             self.take()
-        yield from self._take_alerts()
+        yield from self._take_end_notices()
         for endpoint in self._live.values():
             if endpoint.session.established:
                 yield from endpoint.closing_messages()
@@ -383,7 +383,7 @@ class DealerMachine:
             found = endpoint.receive(head, body, now)
             if not known and session.established:
                 self._check_protocol(session)
-                self._attempts, self._trying_from = 0, None
+                self._attempts, self._attempts_since = 0, None
             self.inbox += found
             if found:
                 self._used = True
@@ -392,8 +392,8 @@ class DealerMachine:
         except TransportError as error:
             self._ended(endpoint, error, now, server_knows=head.kind is PacketKind.RESET)
             return
-        if self._expecting and self.inbox:
-            self._expecting = False
+        if self._awaits_answer and self.inbox:
+            self._awaits_answer = False
         if session.pump.ended:
             ended = ConnectionLost(f"{self._who} ended this session")
             self._ended(endpoint, ended, now, server_knows=True)
@@ -410,13 +410,13 @@ class DealerMachine:
         for token in [token for token, until in self._retired.items() if now > until]:
             self._drop_retired(self._live[token])
         current = self._current
-        if current is not None and current.session.established and not self._strict:
+        if current is not None and current.session.established and not self._is_req:
             current.session.tell_soon()
             yield from self._check_keepalive(current, now)
 
     def outgoing(self, now: float) -> Iterator[list[Buffer]]:
-        if self._alerts:
-            yield from self._take_alerts()
+        if self._end_notices:
+            yield from self._take_end_notices()
         if self.waiting.messages and not self._used:
             self._note_use()
         current = self._current
@@ -425,7 +425,9 @@ class DealerMachine:
             yield from self._close_between_requests(current)
             current = None
         if current is None:
-            wanted = self.waiting.messages or self._wanted or (self._greets and not self._used)
+            wanted = (
+                self.waiting.messages or self._wanted or (self._connects_eagerly and not self._used)
+            )
             if not wanted or now < self._not_before:
                 return
             # Begin no new session until the application has been given the last session's error.
@@ -473,7 +475,7 @@ class DealerMachine:
 
         Real messages are never empty, so this means that the server has no such session.
         """
-        return self._expecting and not self.waiting.messages and not any(map(len, body))
+        return self._awaits_answer and not self.waiting.messages and not any(map(len, body))
 
     def _begin(self, now: float) -> TlsEndpoint:
         if self._failed:
@@ -484,8 +486,8 @@ class DealerMachine:
             if self.servers > 1:
                 for retired in list(self._retired):
                     self._forget(self._live[retired])
-        if self._trying_from is None:
-            self._trying_from = now
+        if self._attempts_since is None:
+            self._attempts_since = now
         token = b"" if self._kind is PacketKind.BARE else self._new_token()
         session = TlsSession(
             TlsPump(self._context, server_name=self._server_name),
@@ -513,9 +515,9 @@ class DealerMachine:
         A session is replaced when its TLS keys reach their usage limit, or when it was idle for so
         long that the server may have dropped it.
         """
-        if not self._strict:
+        if not self._is_req:
             self._next = self._begin(now)
-        elif not self._expecting or self.waiting.messages:
+        elif not self._awaits_answer or self.waiting.messages:
             return self._close_between_requests(current)
         return []
 
@@ -534,10 +536,10 @@ class DealerMachine:
         """
         self._forget(endpoint)
         if endpoint.session.established and not self.bare:
-            self._alerts.append(endpoint.session.reset_notice(reason))
+            self._end_notices.append(endpoint.session.reset_notice(reason))
 
-    def _take_alerts(self) -> list[list[Buffer]]:
-        alerts, self._alerts = self._alerts, []
+    def _take_end_notices(self) -> list[list[Buffer]]:
+        alerts, self._end_notices = self._end_notices, []
         return alerts
 
     def _switch_session(self, old: TlsEndpoint, new: TlsEndpoint, now: float) -> None:
@@ -552,7 +554,7 @@ class DealerMachine:
         session = endpoint.session
         return (
             session.established
-            and not (session.strict and self._expecting and not self.waiting.messages)
+            and not (session.strict and self._awaits_answer and not self.waiting.messages)
             and now - session.heard > self._times.idle / 2
         )
 
@@ -582,8 +584,8 @@ class DealerMachine:
         report = mattered or (endpoint.session.token in self._retired and endpoint.session.error)
         # Tell the server the reason in a TLS alert, which is all that a failed session can still
         # encrypt. A REQ can't send an alert.
-        if not self._strict and (alert := endpoint.session.alert()) is not None:
-            self._alerts.append(alert)
+        if not self._is_req and (alert := endpoint.session.alert()) is not None:
+            self._end_notices.append(alert)
         elif not server_knows:
             self._reset(endpoint, str(error))
         self._forget(endpoint)
@@ -603,7 +605,7 @@ class DealerMachine:
         if not self.used:
             # The application has not used the socket yet, so nothing is lost. After a refusal,
             # don't retry in the background: the first call will try again and raise the error.
-            self._greets = self._greets and isinstance(error, ConnectionLost)
+            self._connects_eagerly = self._connects_eagerly and isinstance(error, ConnectionLost)
         elif report:
             self.error = error
             self.lost += endpoint.unacknowledged
@@ -612,7 +614,7 @@ class DealerMachine:
             # acknowledging it. If the application is already closing the socket and waiting for
             # that acknowledgement, the close raises no error, and only logs a warning.
             in_doubt = endpoint.session.untaken and not (self.awaits_acks and server_knows)
-            self._harmless = endpoint.session.error is None and not unsent and not in_doubt
+            self._ended_gracefully = endpoint.session.error is None and not unsent and not in_doubt
 
     def _note_use(self) -> None:
         """Note the application's first call, and cancel any reconnect delay for that call."""
@@ -655,11 +657,11 @@ class DealerMachine:
         self._attempts += 1
         if self._attempts % self.servers:
             self._not_before = now  # try the next server at once
-        since = self._trying_from or endpoint.session.began
-        if self._strict and now - since > self._times.handshake:
+        since = self._attempts_since or endpoint.session.began
+        if self._is_req and now - since > self._times.handshake:
             # A DEALER just keeps trying. A REQ reports the timeout, because its application may
             # want to send another request.
-            self._trying_from = None
+            self._attempts_since = None
             self.error = WaitTimeout(
                 f"{self._who} did not finish the handshake within {self._times.handshake:g} s"
             )

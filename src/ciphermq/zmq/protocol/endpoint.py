@@ -24,13 +24,13 @@ Message = tuple[bytes, ...]
 class SendQueue:
     """Messages that wait to be encrypted, in order."""
 
-    __slots__ = ("_large", "_next_call", "messages", "size")
+    __slots__ = ("_large", "_next_threshold", "messages", "size")
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
         self.size = 0
         """Approximate size in bytes."""
-        self._next_call = 0
+        self._next_threshold = 0
         """The queue size at which `put` next tells the caller to send."""
         self._large = False
 
@@ -57,9 +57,9 @@ class SendQueue:
             self._large = True
         self.messages.append(message)
         self.size = size = self.size + size + _OVERHEAD
-        if size < self._next_call:
+        if size < self._next_threshold:
             return 0
-        self._next_call = size - size % limits.ZMQ_COALESCE + limits.ZMQ_COALESCE
+        self._next_threshold = size - size % limits.ZMQ_COALESCE + limits.ZMQ_COALESCE
         return size
 
     def put_first(self, other: SendQueue, unfinished: list[Message]) -> None:
@@ -79,7 +79,7 @@ class SendQueue:
     def take(self) -> list[Message]:
         """Remove and return all messages."""
         messages, self.messages, self.size, self._large = self.messages, [], 0, False
-        self._next_call = 0
+        self._next_threshold = 0
         return messages
 
     def chunks(self) -> Iterator[Buffer]:
@@ -194,7 +194,7 @@ class TlsEndpoint:
         self._reader = PartsReader(scratch, limits.MAX_ZMQ_MESSAGE + 5 * limits.MAX_PARTS)
         self._scratch = scratch
         self._chunks: deque[Buffer] = deque()
-        self._begun: list[Message] = []
+        self._encrypting: list[Message] = []
         self._sent: deque[tuple[int, int]] = deque()
         """Tracks which application messages the peer has acknowledged. For each group of messages
         that were encrypted together, it has a pair: how many ZeroMQ messages the peer must
@@ -213,7 +213,7 @@ class TlsEndpoint:
     def unacknowledged(self) -> int:
         """The number of messages taken from the send queue that the peer has not acknowledged."""
         done = self.session.acknowledged
-        return len(self._begun) + sum(count for packet, count in self._sent if packet > done)
+        return len(self._encrypting) + sum(count for packet, count in self._sent if packet > done)
 
     @property
     def announced(self) -> int:
@@ -299,7 +299,7 @@ class TlsEndpoint:
         them.
         """
         left, found = len(self._chunks), list[Message]()
-        sizes = [(block, sum(1 for _ in chunks)) for block, chunks in _blocks(self._begun)]
+        sizes = [(block, sum(1 for _ in chunks)) for block, chunks in _blocks(self._encrypting)]
         for block, size in reversed(sizes):
             if left <= 0:
                 break
@@ -348,7 +348,7 @@ class TlsEndpoint:
             if not chunks:
                 if not (more and self.waiting.messages):
                     return
-                self._begun = self.waiting.messages
+                self._encrypting = self.waiting.messages
                 chunks.extend(self.waiting.chunks())
             chunk = chunks.popleft()
             session.write(chunk)
@@ -357,5 +357,5 @@ class TlsEndpoint:
                 sent = self._sent
                 while sent and sent[0][0] <= session.acknowledged:
                     sent.popleft()
-                sent.append((session.sent + 1, len(self._begun)))
-                self._begun = []
+                sent.append((session.sent + 1, len(self._encrypting)))
+                self._encrypting = []

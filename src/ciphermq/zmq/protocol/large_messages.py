@@ -23,7 +23,7 @@ from ciphermq.zmq.protocol.packet import Buffer
 _COUNT: Final = struct.Struct(">H")
 COUNT_SIZE: Final = _COUNT.size
 
-_ALONE: Final = 32 * KIB
+_OWN_BUFFER_FROM: Final = 32 * KIB
 """When a large message is read, a part of at least this size gets its own buffer. Consecutive
 shorter parts share one buffer.
 """
@@ -104,7 +104,7 @@ def index_size(start: Buffer) -> int:
 class LargeReader:
     """Reads one large message, part by part."""
 
-    __slots__ = ("_at", "_file", "_lengths", "_parts", "_size", "_together", "_view", "size")
+    __slots__ = ("_at", "_file", "_lengths", "_parts", "_short_parts", "_size", "_view", "size")
 
     def __init__(self, index: Buffer, size: int) -> None:
         """Create a reader from the message's whole `index`, which lists the lengths of its parts.
@@ -121,7 +121,7 @@ class LargeReader:
         self.size = size
         self._parts: list[bytes] = []
         self._lengths = lengths
-        self._together = 0
+        self._short_parts = 0
         self._next()
 
     def free_space(self) -> memoryview:
@@ -160,18 +160,18 @@ class LargeReader:
     def _next(self) -> None:
         """Prepare a buffer for the next part, or for all short parts up to the next long one."""
         ahead = self._lengths[len(self._parts) :]
-        short = list(itertools.takewhile(lambda length: length < _ALONE, ahead))
-        self._together = len(short)
+        short = list(itertools.takewhile(lambda length: length < _OWN_BUFFER_FROM, ahead))
+        self._short_parts = len(short)
         self._size = sum(short) if short else ahead[0]
         self._file = lazy_buffer(self._size)
         self._view = self._file.getbuffer()
         self._at = 0
 
     def _keep(self, data: bytes) -> None:
-        if not self._together:
+        if not self._short_parts:
             self._parts.append(data)
             return
         at = 0
-        for length in self._lengths[len(self._parts) :][: self._together]:
+        for length in self._lengths[len(self._parts) :][: self._short_parts]:
             self._parts.append(data[at : at + length])
             at += length

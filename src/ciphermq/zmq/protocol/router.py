@@ -202,8 +202,8 @@ class RouterMachine:
         """The session of each REQ socket, by its envelope and its client id."""
         self._per_client: Counter[str] = Counter()
         self._large: Counter[str | None] = Counter()
-        self._dirty: dict[_Entry, None] = {}
-        self._untaken: dict[_Entry, None] = {}
+        self._with_output: dict[_Entry, None] = {}
+        self._unprocessed: dict[_Entry, None] = {}
         self._now: deque[list[Buffer]] = deque()
         self._scratch = memoryview(bytearray(limits.NETWORK_BUFFER))
 
@@ -225,7 +225,7 @@ class RouterMachine:
         """Whether a message waits to be sent."""
         return bool(self._now) or any(
             entry.speaker.waiting.messages or entry.speaker.mid_message or entry.speaker.stuck
-            for entry in list(self._dirty)
+            for entry in list(self._with_output)
         )
 
     @property
@@ -242,7 +242,7 @@ class RouterMachine:
     @property
     def stuck(self) -> bool:
         """Whether an encrypted message waits because ZeroMQ's send queue was full."""
-        return any(entry.speaker.stuck for entry in self._dirty)
+        return any(entry.speaker.stuck for entry in self._with_output)
 
     def send(self, peer: Peer, parts: Sequence[Buffer]) -> int:
         """Queue a message. Return the queue's size if it may be time to send, or else 0.
@@ -265,7 +265,7 @@ class RouterMachine:
             if session.kind is PacketKind.BARE:
                 check_bare(parts)
         size = speaker.waiting.put(parts)
-        self._dirty[entry] = None
+        self._with_output[entry] = None
         return size
 
     def renew(self, context: ssl.SSLContext) -> None:
@@ -286,19 +286,19 @@ class RouterMachine:
 
     def take(self) -> None:
         """Note that the application has consumed all of `inbox`, so that it can be acknowledged."""
-        for entry in self._untaken:
+        for entry in self._unprocessed:
             session = entry.speaker.session
             session.take()
             if session.due:
-                self._dirty[entry] = None
-        self._untaken.clear()
+                self._with_output[entry] = None
+        self._unprocessed.clear()
 
     def request_acks(self) -> None:
         """Ask the clients that have unacknowledged messages to acknowledge at once."""
         for entry in self._entries.values():
             if entry.speaker.unacknowledged and not entry.speaker.session.strict:
                 entry.speaker.session.ask_soon()
-                self._dirty[entry] = None
+                self._with_output[entry] = None
 
     def close(self) -> Iterator[list[Buffer]]:
         """End all sessions, and yield the messages that tell the clients.
@@ -325,7 +325,7 @@ class RouterMachine:
         if entry is None:
             return
         try:
-            found = self._take_in(entry, packet, now)
+            found = self._process_packet(entry, packet, now)
         except (TransportError, ResourceLimit, CertificateError) as error:
             self._failed(entry, packet.head, error)
             return
@@ -333,9 +333,9 @@ class RouterMachine:
         peer = entry.peer
         if peer is not None and found:
             self.inbox.extend(zip(itertools.repeat(peer), found))
-        self._untaken[entry] = None
+        self._unprocessed[entry] = None
         if session.due:
-            self._dirty[entry] = None
+            self._with_output[entry] = None
         if packet.head.kind is PacketKind.PING and not self.inbox:
             self.take()  # the client may be closing, and waiting for this acknowledgement
         if session.pump.ended and session.kind is not PacketKind.BARE:
@@ -343,7 +343,7 @@ class RouterMachine:
         elif session.strict and not found and session.owes:
             self._now.append(session.answer())
 
-    def _take_in(self, entry: _Entry, packet: Packet, now: float) -> list[Parts]:
+    def _process_packet(self, entry: _Entry, packet: Packet, now: float) -> list[Parts]:
         """Process a packet, and return the messages that it completes. Any error ends the
         session.
         """
@@ -371,7 +371,7 @@ class RouterMachine:
         `put_back`."""
         while self._now:
             yield None, self._now.popleft()
-        dirty, self._dirty = self._dirty, {}
+        dirty, self._with_output = self._with_output, {}
         for entry in dirty:
             speaker = entry.speaker
             stuck, speaker.stuck = speaker.stuck, []
@@ -388,7 +388,7 @@ class RouterMachine:
                     if speaker.stuck or entry.key not in self._entries:
                         break
             if (speaker.stuck or not speaker.session.has_capacity) and entry.key in self._entries:
-                self._dirty[entry] = None
+                self._with_output[entry] = None
 
     def put_back(self, peer: Peer | None, message: list[Buffer]) -> None:
         """Keep a message for later, because the socket's queue is full."""
@@ -427,7 +427,7 @@ class RouterMachine:
                 # not tell a quiet server from one that has lost the session.
                 session.tell_soon()
                 if session.due:
-                    self._dirty[entry] = None
+                    self._with_output[entry] = None
 
     # --- sessions -----------------------------------------------------------------------------
 
@@ -582,7 +582,7 @@ class RouterMachine:
         old.peer, new.entry = new, None
         # The last messages of the old session go before those of the new one.
         entry.speaker.stuck[:0] = old.speaker.closing_messages()
-        self._dirty[entry] = None
+        self._with_output[entry] = None
         self._drop(old)
 
     def _failed(self, entry: _Entry, head: PacketHeader, error: CipherMQError) -> None:
@@ -614,8 +614,8 @@ class RouterMachine:
     def _drop(self, entry: _Entry) -> None:
         self._entries.pop(entry.key, None)
         self._handshakes.pop(entry.key, None)
-        self._dirty.pop(entry, None)
-        self._untaken.pop(entry, None)
+        self._with_output.pop(entry, None)
+        self._unprocessed.pop(entry, None)
         peer = entry.peer
         if peer is None:
             return

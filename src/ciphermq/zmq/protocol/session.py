@@ -30,12 +30,12 @@ from ciphermq.transport.tls_pump import TlsPump
 from ciphermq.zmq.protocol import limits
 from ciphermq.zmq.protocol.packet import BARE, DELIMITER, Buffer, Envelope, PacketHeader, PacketKind
 
-_JOINED: Final = 16 * KIB
+_JOINED_BELOW: Final = 16 * KIB
 """TLS bytes up to this size are copied into the header's frame, because a separate frame would cost
 ZeroMQ more than the copy.
 """
 
-_REASON: Final = 200
+_MAX_REASON: Final = 200
 """The most characters kept of the reason in a RESET message, which is not authenticated."""
 
 
@@ -115,10 +115,10 @@ class TlsSession:
         self._in = 0
         self._processed = 0
         self._reported = 0
-        self._fresh = 0
+        self._unprocessed_bytes = 0
         self._unreported_bytes = 0
-        self._owed = 0
-        self._answer_ping = False
+        self._answers_owed = 0
+        self._ack_due = False
         self._ack_kind = PacketKind.ACK
         """The kind of the next message without data. It is ACK, or PING after `ask_soon`."""
 
@@ -155,7 +155,7 @@ class TlsSession:
 
         A real REQ socket waits for at most one answer.
         """
-        return self._owed
+        return self._answers_owed
 
     @property
     def records(self) -> int:
@@ -177,25 +177,25 @@ class TlsSession:
             self._acknowledge(head.processed)
             self.check_number(head.number)
         if head.kind is PacketKind.PING:
-            self._answer_ping = True
+            self._ack_due = True
         if head.kind > PacketKind.REQUEST or (
             head.kind is not PacketKind.BARE and head.number < self._in
         ):
             return False
         self._in += 1
-        self._fresh += size
+        self._unprocessed_bytes += size
         # Enforce the flow-control window. Otherwise a peer could make this side store any amount of
         # data.
         most = limits.MAX_ZMQ_MESSAGE if self.strict else ZMQ_WINDOW
         many = self._in - self._processed > 2 * ZMQ_WINDOW_MESSAGES
-        if many or self._fresh > most + ZMQ_WINDOW:
+        if many or self._unprocessed_bytes > most + ZMQ_WINDOW:
             raise self.fail(
                 ConnectionLost(
                     f"the {self.role.peer.value} at {self.where} sends more than its window allows"
                 )
             )
         if self.role is Role.SERVER and self.strict:
-            self._owed += 1
+            self._answers_owed += 1
         return True
 
     def check_number(self, number: int) -> None:
@@ -240,14 +240,14 @@ class TlsSession:
     def take(self) -> None:
         """Mark all messages received so far as processed, so that they can be acknowledged."""
         self._processed = self._in
-        self._unreported_bytes += self._fresh
-        self._fresh = 0
+        self._unreported_bytes += self._unprocessed_bytes
+        self._unprocessed_bytes = 0
 
     def take_one(self, size: int) -> None:
         """Mark one more message, of `size` TLS bytes, as processed."""
         self._processed += 1
         self._unreported_bytes += size
-        self._fresh -= size
+        self._unprocessed_bytes -= size
 
     # --- outgoing -----------------------------------------------------------------------------
 
@@ -264,7 +264,7 @@ class TlsSession:
         """Return a PING message."""
         return [
             *self.before,
-            PacketHeader(PacketKind.PING, self.token, self._out, self._tell()).encode(),
+            PacketHeader(PacketKind.PING, self.token, self._out, self._report_processed()).encode(),
         ]
 
     def fail(self, error: TransportError) -> TransportError:
@@ -275,7 +275,8 @@ class TlsSession:
 
     def reset(self, body: Iterable[Buffer]) -> TransportError:
         """Handle a RESET from a peer that has no such session; return the resulting error."""
-        reason = bytes(next(iter(body), b""))[: 4 * _REASON].decode(errors="replace")[:_REASON]
+        encoded = bytes(next(iter(body), b""))[: 4 * _MAX_REASON]
+        reason = encoded.decode(errors="replace")[:_MAX_REASON]
         said = "".join(char if char.isprintable() else "?" for char in reason)
         return self.fail(
             ConnectionLost(
@@ -294,7 +295,7 @@ class TlsSession:
         The message has all data that was written since the previous message. A server sends to a
         REQ client only when that client is waiting for an answer.
         """
-        if self.strict and self.role is Role.SERVER and not self._owed:
+        if self.strict and self.role is Role.SERVER and not self._answers_owed:
             return None
         self.gather()
         if self._chunks:
@@ -308,28 +309,28 @@ class TlsSession:
         """Whether the session has TLS bytes, an acknowledgement or a PING to send."""
         return (
             bool(self._chunks)
-            or self._answer_ping
+            or self._ack_due
             or self._unreported_bytes >= ZMQ_WINDOW // 2
             or self._processed - self._reported >= ZMQ_WINDOW_MESSAGES // 4
         )
 
     def greet(self) -> None:
         """Schedule an ACK, which tells the client that the server has accepted its session."""
-        self._answer_ping = True
+        self._ack_due = True
 
     def ask_soon(self) -> None:
         """Schedule a PING after the data that is ready, so that the peer acknowledges at once."""
-        self._answer_ping = True
+        self._ack_due = True
         self._ack_kind = PacketKind.PING
 
     def reset_notice(self, reason: str) -> list[Buffer]:
         """Return the RESET which tells the peer that this side has dropped the session."""
         head = PacketHeader(PacketKind.RESET, self.token, self._out, 0).encode()
-        return [*self.before, head, reason.encode()[: 4 * _REASON]]
+        return [*self.before, head, reason.encode()[: 4 * _MAX_REASON]]
 
     def tell_soon(self) -> None:
         """Schedule an acknowledgement of whatever has been processed, however little."""
-        self._answer_ping |= self._processed > self._reported
+        self._ack_due |= self._processed > self._reported
 
     def alert(self) -> list[Buffer] | None:
         """Return the message with a failed session's TLS alert, or None if none can be sent now."""
@@ -344,26 +345,26 @@ class TlsSession:
         """Return a reply without application data, because a REQ needs one for every message."""
         if self._chunks:
             return self._data()
-        self._owed -= 1
+        self._answers_owed -= 1
         if self.kind is PacketKind.BARE:
             return [*self.before, b""]
         return self._ack_message()
 
     def _ack_message(self) -> list[Buffer]:
-        head = PacketHeader(self._ack_kind, self.token, self._out, self._tell())
-        self._answer_ping = False
+        head = PacketHeader(self._ack_kind, self.token, self._out, self._report_processed())
+        self._ack_due = False
         self._ack_kind = PacketKind.ACK
         return [*self.before, head.encode()]
 
-    def _tell(self) -> int:
+    def _report_processed(self) -> int:
         self._reported = self._processed
         self._unreported_bytes = 0
         return self._processed
 
     def _data(self) -> list[Buffer]:
         chunks, self._chunks = self._chunks, []
-        if self._owed:
-            self._owed -= 1
+        if self._answers_owed:
+            self._answers_owed -= 1
         if self.kind is PacketKind.BARE:
             return [*self.before, chunks[0] if len(chunks) == 1 else b"".join(chunks)]
         number, size = self._out, sum(map(len, chunks))
@@ -373,9 +374,9 @@ class TlsSession:
         else:
             self._sizes.append(size)
             self._in_flight += size
-        head = PacketHeader(self.kind, self.token, number, self._tell()).encode()
+        head = PacketHeader(self.kind, self.token, number, self._report_processed()).encode()
         at = small = 0
-        while at < len(chunks) and small + len(chunks[at]) < _JOINED:
+        while at < len(chunks) and small + len(chunks[at]) < _JOINED_BELOW:
             small += len(chunks[at])
             at += 1
         if at:
@@ -388,4 +389,4 @@ def reset_message(envelope: Envelope, head: PacketHeader, reason: str) -> list[B
     if head is BARE:
         return [*envelope, DELIMITER, b""]
     answer = PacketHeader(PacketKind.RESET, head.token, head.number, 0).encode()
-    return [*envelope, DELIMITER, answer, reason.encode()[: 4 * _REASON]]
+    return [*envelope, DELIMITER, answer, reason.encode()[: 4 * _MAX_REASON]]

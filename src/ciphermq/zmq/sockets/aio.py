@@ -79,7 +79,7 @@ class _LoopSocket:
         self._waiters: list[asyncio.Future[None]] = []
         self._look_due = False
         self._push_due = False
-        self._behind = False
+        self._has_backlog = False
         """Whether the last write to the socket left messages unsent.
 
         The next `send` then yields to the event loop first, so that acknowledgements are read.
@@ -256,7 +256,7 @@ class _LoopSocket:
         self.socket.close()
         self._wake()
 
-    def _break(self, fault: zmq.ZMQError) -> None:
+    def _shut_after_fault(self, fault: zmq.ZMQError) -> None:
         """Shut down because ZeroMQ's context or socket was closed elsewhere."""
         if not self._closed:
             self._closed = True
@@ -283,12 +283,12 @@ class _LoopSocket:
             if not self._may_read():
                 # We won't read now, but must still ask ZeroMQ for the socket's events. Otherwise
                 # its descriptor would stay readable, and the event loop would spin.
-                self._more()
+                self._has_input()
                 return
             if self._end.take_in() == zmq_limits.ZMQ_TAKE:
                 self._look_soon()
         except zmq.ZMQError as fault:
-            self._break(fault)
+            self._shut_after_fault(fault)
             return
         self._push()
         self._wake()
@@ -298,7 +298,7 @@ class _LoopSocket:
             self._look_due = True
             self._loop.call_soon(self._look)
 
-    def _more(self) -> bool:
+    def _has_input(self) -> bool:
         """Whether the socket has something to read."""
         return has_input(self.socket)
 
@@ -310,21 +310,21 @@ class _LoopSocket:
             self._end.push()
             # ZeroMQ's descriptor is edge-triggered, and sending may have consumed the signal for an
             # incoming message. So check for input now.
-            if self._more():
+            if self._has_input():
                 self._look_soon()
         except zmq.ZMQError as fault:
-            self._break(fault)
+            self._shut_after_fault(fault)
 
-    def _push_on(self) -> None:
+    def _push_and_note_backlog(self) -> None:
         """Send the queued messages, and note whether some of them could not be sent yet."""
         self._push()
-        self._behind = self._end.pending()
+        self._has_backlog = self._end.pending()
 
     async def _catch_up(self) -> None:
         """If the last write left messages unsent, let the event loop read the socket first."""
         self._check_open()
-        if self._behind:
-            self._behind = False
+        if self._has_backlog:
+            self._has_backlog = False
             self._look_soon()
             await asyncio.sleep(0)
             self._check_open()
@@ -349,13 +349,13 @@ class _LoopSocket:
             # blocked, those messages may still be in the network, because ZeroMQ reads only so far
             # ahead.
             if self._may_read():
-                if (late or self._more()) and self._postponed < _MAX_POSTPONED:
+                if (late or self._has_input()) and self._postponed < _MAX_POSTPONED:
                     self._postponed += 1
                 else:
                     self._postponed = 0
                     self._end.tick()
         except zmq.ZMQError as fault:
-            self._break(fault)
+            self._shut_after_fault(fault)
             return
         self._push()
         self._wake()
@@ -468,7 +468,7 @@ class TlsDealer(DealerSessions, _LoopSocket):
             If the call is cancelled, the message is not sent.
         """
         machine = self._machine
-        if self._closed or self._behind or machine.error is not None:
+        if self._closed or self._has_backlog or machine.error is not None:
             await self._catch_up()
             self._raise_error()
         self._last_raised = ""
@@ -478,7 +478,7 @@ class TlsDealer(DealerSessions, _LoopSocket):
                 await self._change()
                 self._raise_error()
         if machine.send(parts) >= zmq_limits.ZMQ_COALESCE:
-            self._push_on()
+            self._push_and_note_backlog()
         elif not self._push_due:
             self._push_soon()
 
@@ -681,14 +681,14 @@ class TlsRouter(RouterSessions, _LoopSocket):
         Cancellation:
             If the call is cancelled, the message is not sent.
         """
-        if self._closed or self._behind:
+        if self._closed or self._has_backlog:
             await self._catch_up()
         while peer.full:
             self._push()
             if peer.full:
                 await self._change()
         if self._machine.send(peer, parts) >= zmq_limits.ZMQ_COALESCE:
-            self._push_on()
+            self._push_and_note_backlog()
         elif not self._push_due:
             self._push_soon()
 

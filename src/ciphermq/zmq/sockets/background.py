@@ -38,7 +38,7 @@ _log = get_logger("net.zmq")
 _SLOWEST: Final = 0.05
 """Maximum interval in seconds between the background thread's attempts to send."""
 
-_NO_TAIL: Final = -1
+_NOT_WAITING: Final = -1
 
 _Pause = tuple[threading.Event, float]
 """The event that the background thread waits for, and the timeout in seconds."""
@@ -66,8 +66,8 @@ class BackgroundSocket(ABC):
         self._ticked = 0.0
         self._send_due = threading.Event()
         """Set when the background thread has to send the queued messages."""
-        self._tail_from = _NO_TAIL
-        self._tail_delay = limits.ZMQ_TAIL_DELAY
+        self._pushes_at_wait = _NOT_WAITING
+        self._send_delay = limits.ZMQ_TAIL_DELAY
         self._retries_slowly = False
         """Whether the background thread could not send everything, and so waits longer between
         attempts.
@@ -203,7 +203,7 @@ class BackgroundSocket(ABC):
         if self._closed.is_set() or self._collected:
             return None
         if self._send_due.is_set():
-            return self._push_tail()
+            return self._push_after_delay()
         if time.monotonic() - self._ticked >= limits.ZMQ_TICK and not self._is_idle():
             with self._socket_lock, self.socket.guard:
                 if self._closed.is_set():
@@ -213,25 +213,25 @@ class BackgroundSocket(ABC):
                     self._look(now)
         return self._send_due, limits.ZMQ_TICK
 
-    def _push_tail(self) -> _Pause | None:
+    def _push_after_delay(self) -> _Pause | None:
         """Send the queued messages after a short delay, unless the application sends them first.
 
         This method doesn't wait itself. It returns what the background thread is to wait for next,
         or None if the thread should end.
         """
-        if self._tail_from == _NO_TAIL:
-            return self._wait_on(limits.ZMQ_TAIL_DELAY)
+        if self._pushes_at_wait == _NOT_WAITING:
+            return self._pause_for(limits.ZMQ_TAIL_DELAY)
         if self._woken.is_set():
             self._woken.clear()
-            self._tail_delay = limits.ZMQ_TAIL_DELAY
+            self._send_delay = limits.ZMQ_TAIL_DELAY
         with self._socket_lock, self.socket.guard:
             if self._closed.is_set():
                 return None
             now = time.monotonic()
             if now - self._ticked >= limits.ZMQ_TICK:
                 self._look(now)
-            elif self._pushes != self._tail_from and self._end.pending():
-                return self._wait_on(limits.ZMQ_TAIL_DELAY)
+            elif self._pushes != self._pushes_at_wait and self._end.pending():
+                return self._pause_for(limits.ZMQ_TAIL_DELAY)
             else:
                 self._push()
                 if self._end.pending():
@@ -241,13 +241,13 @@ class BackgroundSocket(ABC):
                     self._push()
             self._retries_slowly = self._end.pending()
             if self._retries_slowly:
-                return self._wait_on(min(2 * self._tail_delay, _SLOWEST))
+                return self._pause_for(min(2 * self._send_delay, _SLOWEST))
             self._send_due.clear()
-            self._tail_from = _NO_TAIL
+            self._pushes_at_wait = _NOT_WAITING
         return self._send_due, limits.ZMQ_TICK
 
-    def _wait_on(self, delay: float) -> _Pause:
-        self._tail_from, self._tail_delay = self._pushes, delay
+    def _pause_for(self, delay: float) -> _Pause:
+        self._pushes_at_wait, self._send_delay = self._pushes, delay
         return self._woken, delay
 
 

@@ -121,7 +121,7 @@ class BlockingSocket(BackgroundSocket):
             UsageError: The socket is closed.
         """
         with self._socket_lock:
-            self._push_on()
+            self._push_or_hand_over()
 
     def close(self, timeout: Seconds | None = limits.LINGER) -> None:
         """Wait until the peer has acknowledged all messages, end the sessions, and close.
@@ -252,7 +252,7 @@ class BlockingSocket(BackgroundSocket):
                 end.take_one()
             self._look(time.monotonic())
 
-    def _push_on(self) -> None:
+    def _push_or_hand_over(self) -> None:
         """Send what can be sent; the background thread sends the rest."""
         self._check_open()
         self._push()
@@ -264,7 +264,7 @@ class BlockingSocket(BackgroundSocket):
             if self._end.pending() and not self._send_due.is_set():
                 self._send_soon()
 
-    def _tail(self) -> None:
+    def _push_now_or_soon(self) -> None:
         """Send a small queued message now, or leave it to the background thread.
 
         Send it now if it is probably an answer, or follows a pause. Otherwise let it wait, so that
@@ -422,9 +422,9 @@ class TlsDealer(DealerSessions, BlockingSocket):
                 self._wait_for_capacity(to_seconds(timeout))
             if size := machine.send(parts):
                 if size < zmq_limits.ZMQ_COALESCE:
-                    self._tail()
+                    self._push_now_or_soon()
                 else:
-                    self._push_on()
+                    self._push_or_hand_over()
                     self._full = machine.full
         finally:
             lock.release()
@@ -493,7 +493,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
     def _wait_for_capacity(self, timeout: float | None) -> None:
         self._check_open()
         self._raise_error()
-        self._push_on()
+        self._push_or_hand_over()
         self._wait(self._has_capacity, timeout, self._unread)
         self._full = False
 
@@ -685,13 +685,13 @@ class TlsRouter(RouterSessions, BlockingSocket):
                 self._check_open()
                 raise
             if size >= zmq_limits.ZMQ_COALESCE:
-                self._push_on()
+                self._push_or_hand_over()
             # More requests are waiting, so let their answers share a TLS write.
             elif self._answers and self._inbox:
                 if not self._send_due.is_set():
                     self._send_soon()
             elif size or self._answers:
-                self._tail()
+                self._push_now_or_soon()
         finally:
             lock.release()
 
@@ -754,7 +754,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
     # --- with the lock held -------------------------------------------------------------------
 
     def _wait_for_capacity(self, peer: Peer, timeout: float | None) -> None:
-        self._push_on()
+        self._push_or_hand_over()
         late = f"{peer!r} did not read what was sent in time"
 
         def has_capacity() -> bool:

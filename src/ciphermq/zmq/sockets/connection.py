@@ -117,7 +117,7 @@ class ZmqTlsConnection(TlsConnection):
             self._plain.append(part)
             self._waiting += len(part)
             self._written += len(part)
-        self._flow()
+        self._send_within_window()
         if self.unsent > self.options.write_high_water:
             self.writable = False
 
@@ -136,7 +136,7 @@ class ZmqTlsConnection(TlsConnection):
         if not self._closing and not self._finishing:
             self._closing = True
             self._set_timer(self.options.linger)
-            self._flow()
+            self._send_within_window()
 
     def abort(self, error: CipherMQError | None = None) -> None:
         if self._reason is None:
@@ -145,7 +145,7 @@ class ZmqTlsConnection(TlsConnection):
         if not self._finishing:
             # Send only a RESET, because the peer just needs to know that the connection is gone.
             head = PacketHeader(PacketKind.RESET, self.session.token)
-            self._try(reset_message(self._envelope, head, "its connection was ended"))
+            self._try_to_send(reset_message(self._envelope, head, "its connection was ended"))
             self._finish()
 
     # --- from the socket --------------------------------------------------------------------
@@ -168,16 +168,16 @@ class ZmqTlsConnection(TlsConnection):
             self._held.append(body)
             if not self._deferred:
                 self._receive_held()
-        self._flow()
+        self._send_within_window()
 
     def tick(self) -> None:
         """Retry what could not be sent, and acknowledge what has been processed."""
         if self._finishing:
             return
-        while self._stuck and self._try(self._stuck[0]):
+        while self._stuck and self._try_to_send(self._stuck[0]):
             self._stuck.popleft()
-        self._flow()
-        self._send_window()
+        self._send_within_window()
+        self._send_ack()
 
     def unreachable(self, why: str = "") -> None:
         """End the connection, because ZeroMQ no longer has a route to the peer."""
@@ -218,7 +218,7 @@ class ZmqTlsConnection(TlsConnection):
     def _envelope(self) -> Envelope:
         return tuple(self.session.before[:-1])
 
-    def _flow(self) -> None:
+    def _send_within_window(self) -> None:
         """Send as much as flow control allows."""
         # Send nothing if the connection is ending. The cause may be a bad TLS record, after which
         # nothing can be encrypted.
@@ -248,19 +248,19 @@ class ZmqTlsConnection(TlsConnection):
         # full. Otherwise answers would pile up for a peer that sends requests and reads nothing.
         if self._stuck or (message := self.session.message()) is None:
             return False
-        if not self._try(message):
+        if not self._try_to_send(message):
             self._stuck.append(message)
         return True
 
-    def _send_window(self) -> None:
+    def _send_ack(self) -> None:
         if not self._finishing and not self._stuck and (update := self.session.tell()) is not None:
-            self._try(update)
+            self._try_to_send(update)
 
     def _write_alert(self) -> bool:
         self.session.gather()
         return self._send_next()
 
-    def _try(self, message: list[Buffer]) -> bool:
+    def _try_to_send(self, message: list[Buffer]) -> bool:
         try:
             self._send(message)
         except zmq.Again:

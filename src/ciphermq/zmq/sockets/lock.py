@@ -19,7 +19,7 @@ import zmq
 from ciphermq._common import greenlets
 from ciphermq.zmq.sockets.socket_io import has_input
 
-_MOST_ASKED: Final = 4096
+_PIPE_READ_SIZE: Final = 4096
 
 
 class SocketLock:
@@ -38,7 +38,7 @@ class SocketLock:
     def forget(self) -> None:
         """Make new locks: in a forked child, the parent's threads may have held the old ones."""
         self.lock = threading.Lock()
-        self._asks = threading.Lock()
+        self._requesting = threading.Lock()
         """Held by a thread that has asked for `lock`, until that thread has got `lock`."""
         self._line = threading.Lock()
         """Several threads may wait for messages, but only one holds `lock`. This is held by the
@@ -59,7 +59,7 @@ class SocketLock:
 
     def enter(self) -> None:
         """Ask the thread that holds the lock to release it, and then take it."""
-        with self._asks:
+        with self._requesting:
             self.ring()
             self.lock.acquire()
 
@@ -73,7 +73,7 @@ class SocketLock:
 
     @property
     def asked(self) -> bool:
-        return self._asks.locked()
+        return self._requesting.locked()
 
     @property
     def line(self) -> bool:
@@ -87,7 +87,7 @@ class SocketLock:
             return
         for descriptor, _ in self._poll.poll(milliseconds):
             if descriptor == self._asked:
-                os.read(self._asked, _MOST_ASKED)
+                os.read(self._asked, _PIPE_READ_SIZE)
 
     def yield_lock(self, timeout: float | None) -> None:
         """Release the lock so that other threads can use the socket, and then take it back.
@@ -101,9 +101,9 @@ class SocketLock:
         try:
             if self._line.acquire(timeout=max_wait):
                 try:
-                    with self._asks:
-                        # A thread that has asked for the lock holds `_asks` until it has got the
-                        # lock. So this wait lets that thread go first.
+                    with self._requesting:
+                        # A thread that has asked for the lock holds `_requesting` until it has got
+                        # the lock. So this wait lets that thread go first.
                         pass
                     taken = self.lock.acquire(timeout=max_wait)
                 finally:

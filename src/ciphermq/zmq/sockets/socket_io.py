@@ -27,7 +27,7 @@ from ciphermq.zmq.protocol.router import Peer, RouterMachine
 from ciphermq.zmq.sockets.cpu_yield import CpuYield
 from ciphermq.zmq.sockets.failover import ServerAddresses
 
-_COPIED: Final = 256
+_COPIED_BELOW: Final = 256
 """Frames below this size, such as envelopes and headers, are copied. That is cheaper than keeping a
 view of them.
 """
@@ -54,7 +54,7 @@ _UNUSED_LINGER: Final = 100
 Such a socket has only TLS's close_notify left to send.
 """
 
-_FAREWELL_TIME: Final = 0.25
+_CLOSE_NOTIFY_TIME: Final = 0.25
 """How many seconds a program's exit waits for ZeroMQ to send TLS's close_notify, if all application
 messages are acknowledged.
 """
@@ -230,7 +230,7 @@ def read(sock: zmq.Socket[bytes], flags: int) -> list[Buffer]:
     frames: list[Buffer] = []
     while True:
         frame = _recv(sock, flags, False)
-        frames.append(frame.bytes if len(frame) < _COPIED else frame.buffer)
+        frames.append(frame.bytes if len(frame) < _COPIED_BELOW else frame.buffer)
         if not frame.more:
             return frames
 
@@ -296,7 +296,7 @@ class _SocketIO:
             self._ack_delay *= 2
         return self._next_ack_request - now
 
-    def _unless_ended(self, reason: str) -> str:
+    def _reason_to_log(self, reason: str) -> str:
         """Return the reason to log for unacknowledged messages.
 
         That is `reason`, unless the socket's ZeroMQ context has been terminated.
@@ -377,13 +377,13 @@ class DealerIO(_SocketIO):
             reason = f"the server at {machine.where} did not acknowledge them in time"
         else:
             reason = "no server answered"
-        return messages, str(machine.error or self._unless_ended(reason))
+        return messages, str(machine.error or self._reason_to_log(reason))
 
     def time_to_write(self) -> float:
         """Return how many seconds to wait after a close for ZeroMQ to write its queue."""
         if self.machine.unacknowledged:
             return math.inf
-        return _FAREWELL_TIME if self.machine.established else 0.0
+        return _CLOSE_NOTIFY_TIME if self.machine.established else 0.0
 
     def stuck(self) -> bool:
         """Whether a message did not fit into ZeroMQ's queue."""
@@ -471,7 +471,7 @@ class RouterIO(_SocketIO):
         )
         outstanding = unsent + machine.unacknowledged
         if outstanding:
-            reason = self._unless_ended("clients did not acknowledge them in time")
+            reason = self._reason_to_log("clients did not acknowledge them in time")
         else:
             reason = "the sessions of their clients had failed"
         return outstanding + machine.lost, reason

@@ -183,10 +183,10 @@ class QueueSubscription:
         """Allow `prefetch` unacked messages from now on."""
         self._prefetch = prefetch
         if self._consumers and not self._consumers[-1].retired:
-            self._consumers[-1].set_prefetch(self._allowed)
+            self._consumers[-1].set_prefetch(self._effective_prefetch)
 
     @property
-    def _allowed(self) -> int:
+    def _effective_prefetch(self) -> int:
         return 0 if self._suspended else self._prefetch
 
     @property
@@ -420,7 +420,7 @@ class QueueSubscription:
         for former in self._consumers:
             await _retire(former)
         self._credit = self._credit.successor()
-        self._credit.change(self._allowed)
+        self._credit.change(self._effective_prefetch)
         consumer = ConsumerDeliveries(
             connection, self._credit, self._delivered, self._cancelled, self._started
         )
@@ -441,7 +441,8 @@ class QueueSubscription:
             self.counts.unanswered += 1
             raise
         self._consumers.append(consumer)
-        consumer.set_prefetch(self._allowed)  # the prefetch may have changed during the await
+        # The prefetch may have changed during the await.
+        consumer.set_prefetch(self._effective_prefetch)
         self._forget_idle()
         if self.on_consuming is not None:
             self.on_consuming()

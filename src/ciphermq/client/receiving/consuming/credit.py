@@ -20,7 +20,7 @@ _SMOOTHING: float = 7 / 8
 """The weight of the old value in the moving average of message sizes. With this weight, a few
 batches are enough to adapt.
 """
-_LARGE: Final = limits.SEND_BATCH // 2
+_EARLY_TOP_UP_BYTES: Final = limits.SEND_BATCH // 2
 """Ask the broker for more messages early if they would take at least this many bytes, since one
 more frame then costs little in comparison.
 
@@ -40,7 +40,7 @@ class CreditWindow:
         given, so that a raised prefetch doesn't make credit rarer.
         """
         self._budget = budget
-        self._average = 0.0
+        self._average_size = 0.0
         self.promised = 0
         """Credit that the broker has been given and has not used. It is negative if the last batch
         had more messages than the credit.
@@ -56,7 +56,11 @@ class CreditWindow:
     def successor(self) -> CreditWindow:
         """Return a window for the receiver's next consumer, keeping the measured message size."""
         credit = CreditWindow(self._prefetch, self._budget)
-        credit._average, credit._step, credit.eager = self._average, self._step, self.eager
+        credit._average_size, credit._step, credit.eager = (
+            self._average_size,
+            self._step,
+            self.eager,
+        )
         return credit
 
     def change(self, prefetch: int) -> int:
@@ -81,8 +85,10 @@ class CreditWindow:
         self.promised -= messages
         self.unacked += messages
         each = size / max(1, messages)
-        self._average = (
-            self._average * _SMOOTHING + each * (1 - _SMOOTHING) if self._average else each
+        self._average_size = (
+            self._average_size * _SMOOTHING + each * (1 - _SMOOTHING)
+            if self._average_size
+            else each
         )
 
     def settled(self, messages: int) -> int:
@@ -94,14 +100,14 @@ class CreditWindow:
         """Return the credit to give now, and count it as promised.
 
         To save frames, credit is given only once it adds up to half of `target()` or of the initial
-        prefetch, whichever is smaller. An eighth is enough if that many messages take `_LARGE`
-        bytes.
+        prefetch, whichever is smaller. An eighth is enough if that many messages take
+        `_EARLY_TOP_UP_BYTES` bytes.
         """
         target = self.target()
         # `promised` is negative if a batch had more messages than the credit allowed. The broker
         # deducts that excess from the next credit, so give that much more.
         missing = target - self.promised - self.unacked
-        parts = 8 if missing * self._average >= _LARGE else 2
+        parts = 8 if missing * self._average_size >= _EARLY_TOP_UP_BYTES else 2
         if missing <= 0 or (
             missing * parts < min(target, self._step)
             and not (self.eager and self.promised <= 0 < target - self.unacked)
@@ -112,6 +118,6 @@ class CreditWindow:
 
     def target(self) -> int:
         """Return how many messages may be unacked now."""
-        if not self._average:
+        if not self._average_size:
             return min(self._prefetch, FIRST_CREDIT)
-        return min(self._prefetch, max(1, int(self._budget / self._average)))
+        return min(self._prefetch, max(1, int(self._budget / self._average_size)))

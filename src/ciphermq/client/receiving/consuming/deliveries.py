@@ -28,7 +28,7 @@ RECEIPT_ACK_WAIT: Final = 2.0  # limit
 confirms that it has the receipt for that message.
 """
 
-_NOTHING: Final = b"\0"
+_NO_MESSAGES: Final = b"\0"
 """A bitmap without any message. An ack with this bitmap only restarts the ack timeout."""
 
 _REMEMBERED: Final = 1024
@@ -125,10 +125,10 @@ class ConsumerDeliveries:
             self._credit.delivered(delivery.live.bit_count(), len(frame.sealed))
         if frame.redelivered:
             self._ack_again(delivery)
-            if not delivery.live or self._takes_the_place(delivery):
+            if not delivery.live or self._merge_redelivery(delivery):
                 return
         if self._credit is not None:
-            self._give(self._credit.top_up())
+            self._send_credit(self._credit.top_up())
         self.held[frame.tag] = self._latest[delivery.batch] = delivery
         if self._on_delivery is not None:
             self._on_delivery(delivery)
@@ -140,7 +140,7 @@ class ConsumerDeliveries:
         batch = delivery.batch
         delivery.ack(self._acked.get(batch, 0) | self._acked_before.get(batch, 0))
 
-    def _takes_the_place(self, delivery: BrokerDelivery) -> bool:
+    def _merge_redelivery(self, delivery: BrokerDelivery) -> bool:
         """Merge a redelivery into the unacked delivery of the same messages, and return whether
         there was one.
 
@@ -156,7 +156,7 @@ class ConsumerDeliveries:
         former.frame = delivery.frame
         self.held[former.tag] = former
         if self._credit is not None:
-            self._give(self._credit.settled(delivery.live.bit_count()))
+            self._send_credit(self._credit.settled(delivery.live.bit_count()))
         return True
 
     def inherit_acks(self, former: ConsumerDeliveries) -> None:
@@ -202,7 +202,7 @@ class ConsumerDeliveries:
                 del self._latest[delivery.batch]
         self._settled_tag = max(self._settled_tag, delivery.tag)
         if self._credit is not None:
-            self._give(self._credit.settled(messages))
+            self._send_credit(self._credit.settled(messages))
         # A settlement shows that the application is still working. So restart the ack timeout of
         # its other messages, even if it asks for no new ones.
         if clock.source.monotonic() - self._renewed > renewal_of(self.ack_timeout):
@@ -215,7 +215,7 @@ class ConsumerDeliveries:
         # Transient (unstored) deliveries have the highest tags, and renewing one of them doesn't
         # renew any stored message.
         for tag in sorted(self.held):
-            self.connection.ack(tag, _NOTHING)
+            self.connection.ack(tag, _NO_MESSAGES)
             if self._ack_timeout_ms is not None and tag > self._settled_tag:
                 # A broker that is new enough to report its ack timeout knows that the later
                 # deliveries only wait behind this one. They need no renewal of their own.
@@ -224,9 +224,9 @@ class ConsumerDeliveries:
     def set_prefetch(self, prefetch: int) -> None:
         """Allow `prefetch` unacked messages."""
         if self._credit is not None:
-            self._give(self._credit.change(prefetch))
+            self._send_credit(self._credit.change(prefetch))
 
-    def _give(self, messages: int) -> None:
+    def _send_credit(self, messages: int) -> None:
         if messages and self.number and not self.retired:
             self.connection.credit(self.number, messages)
 
@@ -236,8 +236,8 @@ class BrokerDelivery:
 
     __slots__ = (
         "_consumer",
+        "_must_list_messages",
         "_nacked",
-        "_names_messages",
         "ack_gate",
         "batch",
         "count",
@@ -251,7 +251,7 @@ class BrokerDelivery:
     def __init__(self, consumer: ConsumerDeliveries, frame: DeliverFrame) -> None:
         self._consumer = consumer
         self._nacked = False
-        self._names_messages = False
+        self._must_list_messages = False
         """Whether each ack or nack must list its messages, instead of using the short form "all
         that is left". This is set once an ack was held back to wait for a receipt, because the
         short form would include that ack's messages.
@@ -315,7 +315,7 @@ class BrokerDelivery:
             consumer = self._consumer
             connection = consumer.connection
             receipt = None if self.ack_gate is None else self.ack_gate()
-            self._names_messages |= receipt is not None
+            self._must_list_messages |= receipt is not None
             # After a nack, list the acked messages instead of using the short form "all that is
             # left". Older brokers ignore a nack that comes after the ack timeout, and would then
             # ack the nacked messages too.
@@ -364,7 +364,7 @@ class BrokerDelivery:
 
     def _encoded(self, bits: Bitmap) -> bytes:
         # An empty bitmap is the short form for "all that is left", which suits most batches.
-        return bitmap.encode(bits, self.count) if self.live or self._names_messages else b""
+        return bitmap.encode(bits, self.count) if self.live or self._must_list_messages else b""
 
 
 def _batch(frame: DeliverFrame) -> tuple[bytes, int, tuple[ReceiverRef, ...], tuple[str, str]]:

@@ -150,7 +150,7 @@ class GroupKeys:
         if found is not None:
             return found
         if waits:
-            self._tell(waits[0], queue)
+            self._warn_of_missing_key(waits[0], queue)
             return Postponed(counted)
         client = self._context.name
         if invented:
@@ -161,7 +161,7 @@ class GroupKeys:
             f"the batch was sealed for {', '.join(names)}, and {client!r} is not a member"
         )
 
-    def _tell(self, group: str, queue: str) -> None:
+    def _warn_of_missing_key(self, group: str, queue: str) -> None:
         if group not in self._logged:
             self._logged.add(group)
             _log.warning(
