@@ -31,7 +31,7 @@ SCHEMA: Final = """
         queue TEXT NOT NULL,
         count INTEGER NOT NULL,
         open BLOB NOT NULL,
-        tries BLOB NOT NULL, -- how often, to which messages
+        tries BLOB NOT NULL, -- for each count of failed attempts, a bitmap of the messages
         origin BLOB NOT NULL,
         plaintext BLOB NOT NULL
     );

@@ -65,19 +65,19 @@ _FIRST: Final = f"""
 _SECOND: Final = """
     CREATE TABLE ciphermq_inbox_source (
         number INTEGER PRIMARY KEY,
-        queue TEXT NOT NULL, -- empty: any, as the former table did not say
-        sender TEXT NOT NULL, -- empty: nobody, as of messages of 1.x
+        queue TEXT NOT NULL, -- empty for rows from the first version, which stored no queue
+        sender TEXT NOT NULL, -- empty for the unsigned messages of CipherMQ 1.x
         UNIQUE (sender, queue)
     );
     CREATE TABLE ciphermq_inbox_done (
         source INTEGER NOT NULL,
         batch_id BLOB NOT NULL,
         digest BLOB NOT NULL,
-        seen_ms INTEGER, -- where no time is signed
+        seen_ms INTEGER, -- only for unsigned messages, whose id has no trustworthy time
         PRIMARY KEY (source, batch_id)
     ) WITHOUT ROWID;
     CREATE TABLE ciphermq_inbox_batch (
-        seq INTEGER PRIMARY KEY AUTOINCREMENT, -- never used again: who has a batch in hand has it
+        seq INTEGER PRIMARY KEY AUTOINCREMENT, -- never reused, since a receiver may still hold it
         source INTEGER NOT NULL,
         batch_id BLOB NOT NULL,
         digest BLOB NOT NULL,
