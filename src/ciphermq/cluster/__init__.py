@@ -1,1 +1,1 @@
-"""Extension: several servers share their queues in a RabbitMQ cluster, and PostgreSQL."""
+"""The cluster extension: servers share queues in RabbitMQ, and their settings in PostgreSQL."""

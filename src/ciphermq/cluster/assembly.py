@@ -48,8 +48,11 @@ class ClusterAssembly:
         limits: BrokerLimits,
         note: MoveNote | None,
     ) -> EngineParts:
-        """Build the configured engine, and also the move to that engine if `note` shows one under
-        way."""
+        """Build the engine that `settings` configure.
+
+        If `note` says that queues are being moved to that engine, also build the object that
+        carries out the move.
+        """
         section = settings.engine
         pending = note if note and note.under_way and note.target == section.kind else None
         move = None
@@ -73,20 +76,23 @@ class ClusterAssembly:
         return EngineParts(engine, monitor, move, health=engine)
 
     def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:
-        """Return a factory for the object that shares CRLs with the other servers of
-        this catalog."""
+        """Return a factory for the object that shares CRLs with the database's other servers."""
         return partial(SharedCrls, PostgresCrls(catalog.pool))
 
     async def check_config(self, section: EngineSection) -> PolicyCheck:
-        """Check RabbitMQ's policies; raise `ConfigError` if a server couldn't use `section`."""
+        """Check the cluster's settings in `section`, and look for harmful policies in RabbitMQ.
+
+        Raises `ConfigError` if a server couldn't use these settings.
+        """
         cluster_options(section)
         from ciphermq.cluster.engine.management import configured_api
         from ciphermq.cluster.engine.monitor import POLICIES_NOT_CHECKED, POLICIES_UNREADABLE
         from ciphermq.cluster.engine.policies import read_hazards
 
         api = configured_api(section)
-        # Return no warning here, because `--strict` must keep accepting a configuration without the
-        # management API.
+        # Without the management API, the policies can't be checked. Don't return that as a warning,
+        # because `--strict` fails on warnings, and must keep accepting a configuration without that
+        # API.
         if api is None:
             return PolicyCheck(False, POLICIES_NOT_CHECKED, [])
         try:
@@ -98,7 +104,7 @@ class ClusterAssembly:
         return PolicyCheck(True, f"RabbitMQ's policies were checked: {verdict}", warnings)
 
     async def warn_of_stranded_messages(self, settings: ServerSettings) -> None:
-        """Log a warning if the engine that is not in use still has messages."""
+        """Log a warning if messages are left in the engine that this server doesn't use."""
         if settings.engine.kind == "embedded":
             waiting, where = await _batches_in_cluster(settings), "RabbitMQ"
         else:
@@ -176,8 +182,10 @@ def _move_to_journal(
 
 
 async def _batches_in_cluster(settings: ServerSettings) -> int:
-    """Return how many batches are left in the cluster that the configuration still names,
-    if any."""
+    """Return how many batches are left in the RabbitMQ cluster that the settings still name.
+
+    Return 0 if the settings name no cluster.
+    """
     if not settings.engine.addresses or settings.database is None:
         return 0
     options = cluster_options(settings.engine)

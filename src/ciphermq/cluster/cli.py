@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 _POLL_INTERVAL: Final = 0.2
 _NOTICE_TIMEOUT: Final = 5.0
-"""Seconds within which a running server notices the move."""
+"""Seconds to wait for a running server to notice that a move was requested."""
 _RESTART_TIMEOUT: Final = 15.0
-"""Seconds to wait for the restart of a server that stopped during the move."""
+"""Seconds to wait for a server to come back if it has stopped during the move."""
 _PROGRESS_INTERVAL: Final = 2.0
-"""Seconds between two lines of progress."""
+"""The minimum seconds between two printed progress lines."""
 _STALL_TIMEOUT: Final = 15.0
 """Seconds without progress after which the command warns that the move may be stuck."""
 
@@ -45,14 +45,15 @@ def move(
 ) -> None:
     """Move all queues of this machine's broker to the engine that its config.toml names now.
 
-    Write `[engine]` and `[database]` into config.toml first; the running broker still uses the
-    former values. This command checks everything before anything changes. Then the broker starts
-    again with the new engine, and moves its messages while clients go on. After a crash the next
-    start of the broker goes on with the move.
+    First write `[engine]` and `[database]` into config.toml; the running broker keeps using its old
+    settings. This command checks the new settings before it changes anything. The broker then
+    restarts with the new engine, and moves its messages while clients keep working. If the broker
+    crashes, the move continues at its next start.
 
-    The command ends when all messages have moved; interrupting it doesn't stop the move. If no
-    broker runs, the command exits with status 1, and the move begins when the broker is started.
-    `--status` has exit status 1, too, if a move is under way and no broker works on it.
+    The command ends when all messages have moved. Interrupting the command doesn't stop the move.
+    If no broker is running, the command exits with status 1, and the move begins when the broker is
+    started. `--status` also exits with status 1 if a move is under way but no broker is working on
+    it.
     """
     from ciphermq.server.settings import check_files, load_server_settings
     from ciphermq.server.storage.move_note import MoveFile, MoveStep
@@ -80,14 +81,15 @@ def move(
                 raise PreconditionFailed(f"nothing is left to move to the engine of {path}")
             _show(note, as_json=as_json)
             return
-        # A server that was started during the checks may have taken up the pending move.
+        # A server may have been started while we ran the checks, and may have begun the pending
+        # move. So read the move's file again before requesting the move.
         if not pending or _must_ask_again(file.read(), absent=is_server_absent(file.path.parent)):
             file.ask(kind)
     _follow(file, kind, as_json=as_json, vhost=vhost)
 
 
 def _must_ask_again(note: MoveNote | None, *, absent: bool) -> bool:
-    """Return whether a pending move must be checked and requested again.
+    """Return whether a move that was requested earlier must be checked and requested again.
 
     `absent` says that no server is running.
     """
@@ -99,7 +101,10 @@ def _must_ask_again(note: MoveNote | None, *, absent: bool) -> bool:
 
 
 def _check(settings: ServerSettings, path: Path) -> bool:
-    """Return whether there is anything to move; raise an error that names any obstacle."""
+    """Check that the move is possible, and return whether there is anything to move.
+
+    If the move is not possible, raise an error that names the obstacle.
+    """
     from ciphermq.cli.common.loop import run
     from ciphermq.cluster.assembly import cluster_options
     from ciphermq.cluster.move.contents import is_empty, read_topology
@@ -180,7 +185,7 @@ def _show_status(note: MoveNote | None, *, absent: bool, as_json: bool, vhost: s
 
 
 def _not_reversed(note: MoveNote) -> str:
-    """Explain why the move file shows a move in the opposite direction to the requested one."""
+    """Return the error text for a move that is going in the opposite direction to ours."""
     if not note.not_turned:
         return f'another command has asked for a move to engine.kind = "{note.target}"'
     return (
@@ -205,7 +210,8 @@ def _moved(note: MoveNote) -> str:
 def _show(note: MoveNote | None, *, as_json: bool, vhost: str | None = None) -> None:
     """Print a move's progress.
 
-    After a completed move back to the journal, also explain the queues that are left in `vhost`.
+    If a move from RabbitMQ back to the journal is complete, also explain the emptied queues that
+    remain in the virtual host `vhost`.
     """
     import msgspec
 

@@ -5,9 +5,9 @@ newer, the server adopts it. If the stored CRL is older, or is not a CRL of that
 server overwrites it. So the database only carries CRLs and decides nothing: a row that was damaged,
 deleted or restored from a backup is repaired at the next comparison.
 
-`crl_merge` may keep further CRLs beside the one in use. Each of them gets an extra row, so that it
-doesn't displace the CRL in use. Older servers read only the first extra row, so that row holds the
-newest of these CRLs.
+Beside the CRL in use, a server may keep further CRLs of the same CA, such as one that is dated in
+the future (see `crl_merge`). Each of them gets an extra row, so that it doesn't displace the CRL in
+use. Older servers read only the first extra row, so that row holds the newest of these CRLs.
 """
 
 from __future__ import annotations
@@ -29,18 +29,20 @@ from ciphermq.errors import CatalogError, ReceiverFault, RevocationListStale
 from ciphermq.server.tls_reload import TlsReloader
 
 SHARED_CRL_POLL: Final = 1.0  # limit
-"""How often a broker compares its CRLs with those in PostgreSQL. That costs one
-statement, which returns no row while nothing changes."""
+"""How often a broker compares its CRLs with those in PostgreSQL. Each comparison costs one query,
+which returns no rows unless a CRL has changed.
+"""
 
 _FURTHER_ROWS: Final = 8
-"""The number of extra rows for each CA. A CRL needs an extra row only while it revokes a
-certificate that no newer CRL revokes."""
+"""How many rows each CA has in addition to the row for its CRL in use. Another CRL needs such a row
+only while it revokes a certificate that no newer CRL revokes.
+"""
 
 _log = get_logger("server")
 
 
 class _CheckedRow(NamedTuple):
-    """One of a CA's rows, as it was when it was last read."""
+    """A database row for one of a CA's CRLs, as this server last read it."""
 
     key: bytes
     digest: bytes = b""
@@ -58,7 +60,7 @@ class SharedCrls:
         now_ms: Callable[[], int],
         changed: Callable[[], Awaitable[None]],
     ) -> None:
-        """Prepare the comparison. `changed` is awaited whenever a newer CRL has been adopted."""
+        """Store the arguments. `changed` is awaited whenever a newer CRL has come into use."""
         self._table = table
         self._tls = tls
         self._now_ms = now_ms
@@ -68,10 +70,11 @@ class SharedCrls:
         self._failing = False
 
     async def watch(self) -> None:
-        """Compare every `SHARED_CRL_POLL` seconds, until cancelled."""
+        """Compare our CRLs with the database's every `SHARED_CRL_POLL` seconds, until cancelled."""
         task = asyncio.current_task()
-        # If a connection breaks during a cancellation, the pool raises that error in place of
-        # `CancelledError`, and `compare` swallows it. So check for cancellation here.
+        # If a database connection breaks while this task is being cancelled, the pool raises that
+        # error in place of `CancelledError`, and `compare` swallows it. So the loop checks for
+        # cancellation itself.
         while task is not None and not task.cancelling():
             await asyncio.sleep(SHARED_CRL_POLL)
             await self.compare()
@@ -79,7 +82,8 @@ class SharedCrls:
     async def compare(self) -> None:
         """Adopt the database's newer CRLs, and store this server's. Failures are only logged."""
         try:
-            # First, so that it happens even while the database is down.
+            # Save the CRLs in use to the local cache before querying the database, so that they are
+            # saved even while the database is down.
             await self._tls.cache_crls()
             await self._read()
             rows = [row for each in self._rows.values() for row in each]
@@ -122,8 +126,8 @@ class SharedCrls:
             first, *further = self._rows[own.issuer]
             replaces = self._current(own) and self._replaces(own, first.crl)
             in_first = own.parts[0] if replaces else first.crl
-            # Write the extra rows first. One of them may have to save the CRL that is about to be
-            # replaced in the first row.
+            # Write the extra rows before the main row. The main row's old CRL may still be needed,
+            # and must then be saved in an extra row before it is overwritten.
             unshared += await self._write_further(further, own.parts, in_first)
             if replaces:
                 await self._table.replace(first.key, first.digest, own.der)
@@ -136,9 +140,9 @@ class SharedCrls:
         parts: Sequence[RevocationList],
         in_first: RevocationList | None,
     ) -> int:
-        """Store in the extra `rows` the CRLs of `parts` that add something to the CRL `in_first`.
+        """Store in the extra `rows` those CRLs in `parts` that the main row doesn't make redundant.
 
-        Return how many of them found no free row.
+        `in_first` is the CRL that the main row will hold. Return how many CRLs found no free row.
         """
         kept = crl_merge.without_redundant([*parts, in_first] if in_first else parts)
         wanted = {crl.der: crl for crl in kept if in_first is None or crl.der != in_first.der}
@@ -163,7 +167,9 @@ class SharedCrls:
             return True
         now_ms = self._now_ms()
         if there.is_postdated(now_ms) and there.number >= own.number:
-            return False  # the stored CRL may only look postdated because our clock is wrong
+            # Keep the stored CRL. It looks as if it were dated in the future, but our own clock may
+            # be wrong.
+            return False
         return crl_merge.merge((), [there, own], now_ms)[0].der != there.der
 
     def _current(self, crl: RevocationList) -> bool:
@@ -175,7 +181,7 @@ class SharedCrls:
 
 
 def _row_keys(ca: x509.Certificate) -> list[bytes]:
-    """Return the keys of a CA's rows.
+    """Return the primary keys of the database rows that hold a CA's CRLs.
 
     They derive from the CA's name and public key, which stay the same when its certificate is
     reissued.

@@ -23,8 +23,8 @@ _TABLE: Final = """
         der bytea NOT NULL
     )
 """
-# A value that is too large to be a CRL is treated as empty, so the database neither hashes nor
-# sends it.
+# Treat a stored value that is too large to be a CRL as empty, so that the database neither hashes
+# it nor sends it to a server.
 _FITS: Final = f"octet_length(r.der) <= {limits.MAX_CRL}"
 _DIGEST: Final = f"CASE WHEN {_FITS} THEN sha256(r.der) ELSE sha256('') END"
 _CHANGED: Final = f"""
@@ -41,7 +41,7 @@ _REPLACE: Final = f"""
 
 
 class StoredCrl(NamedTuple):
-    """A CA's row."""
+    """The content of the database row that holds a CA's CRL."""
 
     digest: bytes
     """SHA-256 of `der`."""
@@ -51,16 +51,17 @@ class StoredCrl(NamedTuple):
 
 
 class PostgresCrls:
-    """One row for each CA. Every method raises `CatalogError` if the database fails."""
+    """The table of shared CRLs. Every method raises `CatalogError` if the database fails."""
 
     def __init__(self, pool: PostgresPool) -> None:
         """Use the catalog's connection `pool`, which the catalog starts and stops."""
         self._pool = pool
 
     async def changed(self, known: Mapping[bytes, bytes]) -> dict[bytes, StoredCrl]:
-        """Return the rows that have changed. `known` maps each CA to the digest last seen for it.
+        """Return the CRL rows that have changed since the caller last read them.
 
-        Creates the table if it is missing.
+        `known` maps each row's key to the digest that the caller last saw there. The table is
+        created if it is missing.
         """
 
         async def read(connection: Any) -> list[Any]:

@@ -1,4 +1,4 @@
-"""Stores an id for the most recent loss of a RabbitMQ queue, where all servers can read it."""
+"""Records in PostgreSQL that RabbitMQ has lost a queue, so that all servers learn of it."""
 
 from __future__ import annotations
 
@@ -21,13 +21,16 @@ _READ: Final = "SELECT id FROM ciphermq_last_loss"
 
 
 class PostgresLosses:
-    """The row with the last loss's id. Every method raises `CatalogError` if the database fails."""
+    """Stores a random id that changes whenever RabbitMQ has lost a queue.
+
+    Every method raises `CatalogError` if the database fails.
+    """
 
     def __init__(self, pool: PostgresPool) -> None:
         self._pool = pool
 
     async def add(self) -> None:
-        """Record a loss under a new id.
+        """Record that RabbitMQ has lost a queue, by storing a new id.
 
         The id is random, because a counter would repeat old values after the database is restored.
         """
@@ -35,6 +38,6 @@ class PostgresLosses:
         await self._pool.ask(lambda connection: connection.execute(_STORE, loss_id))
 
     async def last(self) -> str:
-        """Return the id of the last loss, or "" if there was none."""
+        """Return the id of the most recent loss of a queue, or "" if there was none."""
         found = await self._pool.ask(lambda each: each.fetchval(_READ))
         return str(found or "")

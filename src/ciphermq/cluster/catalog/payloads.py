@@ -2,9 +2,10 @@
 
 A large payload is sent as many chunks, followed by a manifest, the small message that goes through
 the queues. A payload is named after the queue into which its sender publishes the chunks. Three
-tables hold it: one has a row for the payload, one a row for each chunk (called a piece there), and
-one a row for each *place* of its manifest. A place is a queue together with the time at which the
-manifest entered it. So a manifest that returns to a queue gets a new place.
+tables hold a payload. The first has a row for the payload itself. The second has a row for each
+chunk (called a piece there). The third has a row for each *place* of the manifest. A place is a
+queue together with the time at which the manifest entered it. So a manifest that returns to a queue
+gets a new place.
 
 A place is settled when the manifest is acknowledged there or has moved to another queue. When all
 places are settled, the chunks are deleted. The payload's own row stays for some days, so that
@@ -135,17 +136,18 @@ _REMOVE_OLD: Final = """
 """
 
 _CHUNKS_PER_DELETE: Final = 32
-"""Chunks that one statement deletes. Each chunk has about 1 MiB."""
+"""How many chunks one statement deletes. Each chunk has about 1 MiB."""
 
 
 class PayloadState(IntEnum):
-    """A payload's state. The numbers are stored, and the statements above use them."""
+    """A large payload's state. The numbers are stored, and appear in this module's SQL."""
 
     OPEN = 0
     """The sender is still adding chunks, or is publishing the manifest."""
     MOVING = 1
-    """A move between engines is under way, and the other engine still has the manifest or some
-    chunks."""
+    """The payload is being moved from a server's journal to the cluster, and the journal still has
+    its manifest or some of its chunks.
+    """
     PUBLISHED = 2
     """RabbitMQ has confirmed the manifest."""
     ENDED = 3
@@ -155,14 +157,15 @@ class PayloadState(IntEnum):
 
 
 class SharedPayload(NamedTuple):
-    """A payload's row."""
+    """The database row of a large payload."""
 
     name: str
     state: int
     chunks: int
     size: int
-    """The total sealed size of the chunks in bytes, or 0 once an ended payload's chunks are
-    deleted."""
+    """The total size of the sealed chunks in bytes. It becomes 0 when the chunks are deleted
+    because no queue holds the manifest any more.
+    """
 
 
 class PostgresPayloads:
@@ -173,7 +176,8 @@ class PostgresPayloads:
 
     def __init__(self, pool: PostgresPool) -> None:
         self._pool = pool
-        # Chunks may occupy only half of the connections, so that small requests are not held up.
+        # Reading or writing a chunk is slow. Let those requests use only half of the pool's
+        # connections, so that they don't hold up small requests.
         self._large = asyncio.Semaphore(max(1, pool.size // 2))
 
     # --- uploads ------------------------------------------------------------------------------
@@ -183,7 +187,8 @@ class PostgresPayloads:
     ) -> SharedPayload:
         """Add a payload unless it exists, and return it.
 
-        If `state` is `MOVING`, the new payload replaces an ended payload of the same name.
+        If a payload of the same name was deleted, it is replaced. With the state `MOVING`, a
+        payload that has `ENDED` is replaced too.
         """
         last = PayloadState.PUBLISHED if state == PayloadState.MOVING else PayloadState.ENDED
         while True:
@@ -196,7 +201,7 @@ class PostgresPayloads:
                 pass
 
     async def reopen(self, name: str, now_ms: int) -> None:
-        """Let the sender continue a payload that was `MOVING`."""
+        """Reopen an unfinished payload that has moved here, so that its sender can continue."""
         moving, now_open = int(PayloadState.MOVING), int(PayloadState.OPEN)
         await self._pool.ask(lambda each: each.execute(_SET_STATE, name, moving, now_open, now_ms))
 
@@ -205,12 +210,12 @@ class PostgresPayloads:
         return _payload(await self._pool.ask(lambda each: each.fetchrow(_FIND, name)))
 
     async def live(self, prefix: str = "") -> list[SharedPayload]:
-        """Return the payloads that have not ended and whose names begin with `prefix`."""
+        """Return the payloads that are still in use and whose names begin with `prefix`."""
         rows = await self._pool.ask(lambda each: each.fetch(_LIST, prefix))
         return [SharedPayload(*row) for row in rows]
 
     async def totals(self) -> tuple[int, int]:
-        """Return the number of payloads that have not ended, and their total sealed bytes."""
+        """Return the number of payloads that are still in use, and their total size in bytes."""
         count, size = await self._pool.ask(lambda each: each.fetchrow(_TOTALS))
         return int(count), int(size)
 
@@ -224,7 +229,7 @@ class PostgresPayloads:
         max_bytes: int,
         state: PayloadState = PayloadState.OPEN,
     ) -> bool:
-        """Store a chunk if it is the next one and keeps the payload within `max_bytes`.
+        """Store a chunk, if it is the payload's next one and fits within `max_bytes`.
 
         Return whether the chunk was stored.
         """
@@ -235,7 +240,8 @@ class PostgresPayloads:
     async def delete(self, name: str) -> SharedPayload | None:
         """Mark a payload as deleted, even if a queue still holds its manifest.
 
-        Return its former row, or None if there is no such payload or it has ended.
+        Return the payload's row from before the change. Return None if there is no such payload, or
+        if it has already ended or been deleted.
         """
 
         async def delete(connection: Any) -> SharedPayload | None:
@@ -253,7 +259,7 @@ class PostgresPayloads:
     # --- manifests ----------------------------------------------------------------------------
 
     async def waiting_bytes(self, queue: str, excluding: str = "") -> int:
-        """Return the bytes of the payloads whose manifests are in `queue`."""
+        """Return the total size of the payloads whose manifests are in `queue`."""
         return int(await self._pool.ask(lambda each: each.fetchval(_WAITING, queue, excluding)))
 
     async def has_manifest(self, queue: str) -> bool:
@@ -263,19 +269,20 @@ class PostgresPayloads:
     async def place_manifest(
         self, name: str, queues: list[str], now_ms: int
     ) -> SharedPayload | None:
-        """Record the queues to which the manifest is about to be published, if the payload is
-        `OPEN`.
+        """Record the queues to which a payload's manifest is about to be published.
 
-        Returns the payload's row from before the change, or None if there is no such payload.
+        Nothing changes unless the payload is `OPEN`. Return the payload's row from before the
+        change, or None if there is no such payload.
         """
 
         async def place_manifest(connection: Any) -> SharedPayload | None:
             async with connection.transaction():
                 found = _payload(await connection.fetchrow(_LOCK, name))
                 if found is not None and found.state == PayloadState.OPEN:
-                    # Drop the places of an earlier attempt, because the exchange may have other
-                    # queues by now. If that attempt's manifest became a dead letter, its place has
-                    # a time and is kept.
+                    # An earlier attempt to publish the manifest may have recorded other queues,
+                    # because the exchange's bindings can change. Drop those records. If that
+                    # attempt's manifest became a dead letter, its record has a `placed_ms` and is
+                    # kept.
                     await connection.execute(_FORGET_PLACES, name)
                     await connection.execute(_PLACE, name, queues, 0)
                     await connection.execute(_SET_STATE, name, 0, 0, now_ms)
@@ -284,13 +291,13 @@ class PostgresPayloads:
         return await self._pool.ask(place_manifest)
 
     async def manifest_refused(self, name: str) -> None:
-        """Record that the manifest was refused, and so is in no queue."""
+        """Record that RabbitMQ refused the payload's manifest, which is therefore in no queue."""
         await self._pool.ask(lambda each: each.execute(_FORGET_PLACES, name))
 
     async def manifest_confirmed(
         self, name: str, now_ms: int, before: PayloadState = PayloadState.OPEN
     ) -> None:
-        """Record that the manifest is confirmed."""
+        """Mark a payload as `PUBLISHED`, now that RabbitMQ has confirmed its manifest."""
 
         async def confirm(connection: Any) -> None:
             async with connection.transaction():
@@ -310,8 +317,10 @@ class PostgresPayloads:
         *,
         moved_to: tuple[str, int] | None = None,
     ) -> None:
-        """Record that the manifest has left a place, and has gone to the place `moved_to`
-        if given."""
+        """Record that a payload's manifest has left `queue`, which it entered at `placed_ms`.
+
+        If it has moved, `moved_to` is its new queue and the time at which it entered that queue.
+        """
 
         async def settle(connection: Any) -> None:
             async with connection.transaction():
@@ -326,7 +335,10 @@ class PostgresPayloads:
         await self._pool.ask(settle)
 
     async def place(self, name: str, places: Iterable[tuple[str, int]]) -> None:
-        """Record places of a manifest; do nothing if there is no such payload."""
+        """Record that a payload's manifest is in `places`: pairs of queue and time of entry.
+
+        Do nothing if there is no such payload.
+        """
 
         async def place(connection: Any) -> None:
             async with connection.transaction():
@@ -336,16 +348,18 @@ class PostgresPayloads:
         await self._pool.ask(place)
 
     async def hold(self, name: str, now_ms: int) -> None:
-        """Keep a published payload from ending, by marking it `MOVING`
-        until `manifest_confirmed`."""
+        """Mark a published payload as `MOVING`, so that its chunks are not deleted.
+
+        The mark lasts until `manifest_confirmed` is called.
+        """
         published, moving = int(PayloadState.PUBLISHED), int(PayloadState.MOVING)
         await self._pool.ask(lambda each: each.execute(_SET_STATE, name, published, moving, now_ms))
 
     async def place_moved(self, name: str, queue: str, placed_ms: int) -> None:
-        """Record the place of a manifest that comes from another engine.
+        """Record that a manifest from a server's journal has been moved into `queue`.
 
-        The place may already exist as settled, if the manifest once moved from there to the other
-        engine. It is then marked unsettled again.
+        The manifest may have been in this queue before, and been moved from there to the journal.
+        Its record then exists and is marked as settled, so the mark is cleared.
         """
         await self._pool.ask(lambda each: each.execute(_PLACE_AGAIN, name, queue, placed_ms))
 
@@ -368,8 +382,9 @@ class PostgresPayloads:
         return [SharedPayload(*row) for row in rows]
 
     async def clean(self, now_ms: int, forget_ms: int) -> None:
-        """Delete unneeded chunks a few at a time, and the rows of payloads that ended by
-        `forget_ms`.
+        """Delete the chunks that no queue needs any more, a few at a time.
+
+        Also delete the rows of the payloads that ended at or before `forget_ms`.
 
         If several servers call this at the same time, they share the work.
         """
@@ -379,10 +394,9 @@ class PostgresPayloads:
         await self._pool.ask(lambda each: each.execute(_REMOVE_OLD, forget_ms))
 
     async def _remove_some(self, name: str = "") -> bool:
-        """Delete some chunks of the ended payload `name`, or of any ended payload if `name` is
-        empty.
+        """Delete some chunks of a payload that has ended or was deleted.
 
-        Return whether there may be more to delete.
+        If `name` is empty, any such payload is chosen. Return whether there may be more to delete.
         """
 
         async def remove(connection: Any) -> bool:

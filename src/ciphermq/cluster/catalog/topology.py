@@ -1,7 +1,7 @@
 """Stores queues, exchanges and bindings in PostgreSQL, where several servers share them.
 
-A server with the embedded engine keeps its topology in its journal, and doesn't use this module.
-Settings are stored as JSON, so that an operator can read them.
+A server with the embedded engine keeps its queues, exchanges and bindings in its journal, and
+doesn't use this module. Here their settings are stored as JSON, so that an operator can read them.
 """
 
 from __future__ import annotations
@@ -79,9 +79,10 @@ _TABLE_OF: Final = {QueueSpec: "queues", ExchangeSpec: "exchanges"}
 def _encode(spec: QueueSpec | ExchangeSpec) -> str:
     """Encode a queue's or an exchange's settings as JSON for its row.
 
-    An updated queue is stored as it was declared, with its current settings under the key
-    ``updated``. An older server ignores that key. If the declared settings changed instead, the
-    older server would mistake them for a different queue.
+    For a queue that has been updated, the JSON holds the originally declared settings, with the
+    current settings under the key ``updated``. An older server ignores that key. If we overwrote
+    the declared settings instead, the older server would think that the queue had been replaced by
+    a different one.
     """
     stored: object = spec
     if isinstance(spec, QueueSpec) and spec.declared is not None:
@@ -140,7 +141,7 @@ class PostgresTopology:
         await self._pool.ask(create)
 
     async def read(self) -> SharedTopology:
-        """Return everything that is declared now."""
+        """Return all queues, exchanges and bindings that are declared now."""
         found = SharedTopology([], [], [])
         for kind, first, queue, key in await self._pool.ask(lambda each: each.fetch(_READ)):
             if kind == "queue":
@@ -164,7 +165,8 @@ class PostgresTopology:
     async def add(self, spec: Spec) -> Spec:
         """Add a queue or an exchange unless its name exists, and return the stored settings.
 
-        If the queue was marked as a leftover of a move, the mark is removed.
+        A queue may be marked as a leftover, because its messages were moved to a server's journal.
+        Adding the queue removes that mark.
         """
         table, text = _TABLE_OF[type(spec)], _encode(spec)
 
@@ -217,18 +219,18 @@ class PostgresTopology:
         values = (binding.exchange, binding.queue, binding.routing_key)
         await self._pool.ask(lambda connection: connection.execute(_UNBIND, *values))
 
-    # --- leftovers: queues that have moved to a journal, and stay for late messages ------------
+    # --- leftovers: queues that were moved to a journal, but stay in RabbitMQ for late messages ---
 
     async def leave(self, queues: list[str]) -> None:
         """Mark these queues as leftovers: they have moved to a journal, but remain in RabbitMQ."""
         await self._pool.ask(lambda connection: connection.execute(_LEAVE, queues))
 
     async def leftovers(self) -> set[str]:
-        """Return the names of the leftovers. `read` returns their settings too."""
+        """Return the names of the queues that were moved to a journal but remain in RabbitMQ."""
         return {name for (name,) in await self._pool.ask(lambda each: each.fetch(_LEFTOVERS))}
 
     async def forget(self, queues: list[str]) -> None:
-        """Remove each of these queues from the catalog if it is marked as a leftover."""
+        """Delete those of `queues` from the catalog that are marked as moved to a journal."""
         await self._pool.ask(lambda connection: connection.execute(_FORGET, queues))
 
     async def has_moved_back(self) -> bool:
@@ -236,6 +238,6 @@ class PostgresTopology:
         return bool(await self._pool.ask(lambda connection: connection.fetchval(_MOVED_BACK)))
 
     async def set_moved_back(self, *, moved: bool) -> None:
-        """Set the flag that `has_moved_back` returns."""
+        """Record whether a server has moved the queues back to its journal, or has begun to."""
         statement = _NOTE_MOVED_BACK if moved else FORGET_MOVED_BACK
         await self._pool.ask(lambda connection: connection.execute(statement))

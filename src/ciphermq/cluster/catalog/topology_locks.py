@@ -1,9 +1,10 @@
-"""Row locks that keep a queue, an exchange or bindings in the catalog while RabbitMQ is changed.
+"""Locks the PostgreSQL row of a queue, exchange or binding while RabbitMQ is being changed.
 
-A server deletes a queue in RabbitMQ while it holds the lock on the queue's row. For an exchange or
-a binding, it removes the row first, and older servers do the same for a queue. So nothing that is
-declared in RabbitMQ under the lock can survive a concurrent deletion: either the row is already
-gone and nothing is declared, or the deletion waits for the lock.
+The locks keep one server from recreating in RabbitMQ what another server is deleting. A server
+deletes a queue in RabbitMQ while it holds the lock on the queue's row. To delete an exchange or a
+binding, it removes the row first, and older servers do the same for a queue. So a server that
+declares something under the row's lock is safe from a concurrent deletion: either the row is
+already gone and nothing is declared, or the deletion waits for the lock.
 """
 
 from __future__ import annotations
@@ -20,15 +21,17 @@ T = TypeVar("T")
 Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
 
 _BUSY_TIMEOUT: Final = 30.0
-"""Seconds to wait for a database connection while other locked work is waiting for RabbitMQ."""
+"""Seconds to wait for a database connection when all connections for locking are in use by work
+that waits for RabbitMQ.
+"""
 
-# "NO KEY" lets other servers insert rows that reference the locked row.
+# Unlike FOR UPDATE, FOR NO KEY UPDATE lets other servers insert rows that reference the locked row.
 _QUEUE: Final = "SELECT settings FROM ciphermq_queues WHERE name = $1 FOR NO KEY UPDATE"
 _EXCHANGE: Final = "SELECT settings FROM ciphermq_exchanges WHERE name = $1 FOR NO KEY UPDATE"
 _REMOVE_QUEUE: Final = "DELETE FROM ciphermq_queues WHERE name = $1"
 _BINDINGS_OF: Final = "SELECT exchange, queue, routing_key FROM ciphermq_bindings WHERE queue = $1"
-# A row that is locked is being removed, so it is skipped. Waiting for it could deadlock with a
-# cascading deletion.
+# A binding's row that another transaction has locked is being deleted, so skip it. Waiting for its
+# lock could deadlock with a cascading deletion.
 _BINDINGS: Final = """
     SELECT exchange, queue, routing_key FROM ciphermq_bindings
     WHERE (exchange, queue, routing_key) IN (
@@ -45,16 +48,17 @@ class SettingsDecoder(Protocol):
 
 
 class TopologyLocks:
-    """Runs work under a row's lock. The work must not use the catalog, and may raise `Refused`.
+    """Runs a function while holding the lock on a row of the catalog.
 
-    Every method raises `CatalogError` if the database fails.
+    The function must not use the catalog itself, and may raise `Refused`. Every method raises
+    `CatalogError` if the database fails.
     """
 
     def __init__(self, pool: PostgresPool, decode: SettingsDecoder) -> None:
         self._pool = pool
         self._decode = decode
-        # Locked work holds its connection while it waits for RabbitMQ. So it may use only half of
-        # the pool, and the rest stays free for other requests.
+        # Work that runs under a lock holds a database connection while it waits for RabbitMQ. So
+        # such work may use only half of the pool, and the rest stays free for other requests.
         self._connections = asyncio.Semaphore(max(1, pool.size // 2))
 
     async def queue(
@@ -119,8 +123,8 @@ class TopologyLocks:
             try:
                 async with connection.transaction():
                     return await work(connection)
-            # Return a refusal instead of raising it here, because the pool would take the exception
-            # for a broken connection.
+            # If `work` raises `Refused`, pass the error out as a return value, and raise it below.
+            # The pool would take an exception for a sign that the connection is broken.
             except Refused as refusal:
                 return refusal
 

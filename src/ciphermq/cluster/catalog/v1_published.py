@@ -1,4 +1,4 @@
-"""The digests of recently published 1.x messages in PostgreSQL, where several servers share them.
+"""Stores the digests of recently published 1.x messages in PostgreSQL, for all servers.
 
 A 1.x client that gets no answer publishes its message again, perhaps to another server. These
 digests let that server detect the duplicate.
@@ -38,7 +38,7 @@ MessageKey = tuple[str, bytes]
 
 
 class V1Digest(NamedTuple):
-    """A message that was published."""
+    """The record of a published 1.x message, by which a duplicate is recognised."""
 
     client: str
     id: bytes
@@ -48,7 +48,7 @@ class V1Digest(NamedTuple):
 
 
 class PostgresV1Published:
-    """The messages of 1.x that any server has stored recently.
+    """The table of the 1.x messages that any server has stored recently.
 
     Every method raises `CatalogError` if the database fails.
     """

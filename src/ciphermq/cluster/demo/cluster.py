@@ -31,8 +31,7 @@ _SEND_TIMEOUT: Final = 600.0
 
 
 class LocalCluster:
-    """RabbitMQ nodes, a PostgreSQL server, and two CipherMQ servers that share the
-    nodes' queues."""
+    """RabbitMQ nodes, a PostgreSQL server, and two CipherMQ servers that use them."""
 
     def __init__(
         self,
@@ -99,8 +98,8 @@ class LocalCluster:
             ),
             "CIPHERMQ_ENGINE__USER": rabbitmq.USER,
             "CIPHERMQ_ENGINE__PASSWORD": first.password,
-            # Connect through PostgreSQL's Unix socket, which servers on this machine's other
-            # simulated hosts can reach too.
+            # Connect through PostgreSQL's Unix socket. A server may run on a simulated host with
+            # its own address, and can reach the socket from there too.
             "CIPHERMQ_DATABASE__HOST": str(database.directory),
             "CIPHERMQ_DATABASE__PORT": str(database.port),
             "CIPHERMQ_DATABASE__USER": USER,
@@ -155,7 +154,7 @@ class LocalCluster:
         """Return whether this node is running, and every queue has a quorum without it."""
         try:
             node.api("GET", "health/checks/node-is-quorum-critical")
-        except (Unfinished, OSError):  # `Unfinished` means that some queue needs the node
+        except (Unfinished, OSError):  # `Unfinished` means that a queue still needs the node
             return False
         return True
 
@@ -173,8 +172,10 @@ def server_name(number: int) -> str:
 
 
 def _required_binaries() -> Path:
-    """Return the directory of PostgreSQL's programs. Raise if a cluster's requirement
-    is missing."""
+    """Return the directory of PostgreSQL's programs.
+
+    Raises an error if anything that a cluster needs is not installed.
+    """
     programs = binaries()
     missing = []
     if not rabbitmq.SERVER.exists() or shutil.which("epmd") is None:

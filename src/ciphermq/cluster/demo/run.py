@@ -22,7 +22,7 @@ _DOWNTIME: Final = 1.0
 _MIN_KILLS: Final = 2
 """The fewest kills in a run, however slow the machine is: one server and one node."""
 _MESSAGES_BETWEEN_KILLS: Final = 100
-"""Messages that must arrive between a restart and the next kill."""
+"""How many messages must arrive after a restart before the next process is killed."""
 
 
 class ClusterResult(msgspec.Struct, frozen=True):
@@ -93,8 +93,7 @@ class ClusterRun:
 
 
 def _victims(cluster: LocalCluster) -> Iterator[tuple[str, Callable[[], None], Callable[[], None]]]:
-    """Yield the processes to kill in order, each as its name, a kill function and a
-    start function."""
+    """Yield the processes to kill, in order: each one's name, and how to kill and start it."""
     for number, node in enumerate(cluster.nodes):
         if number < SERVERS:
             start = partial(cluster.start_server, number)

@@ -21,7 +21,7 @@ _SEND_INTERVAL: Final = 0.002
 """Seconds between two messages. The pause leaves some CPU time for the nodes."""
 _POLL_INTERVAL: Final = 0.05
 _TIMEOUT: Final = 60.0
-"""Seconds of silence after which missing messages count as lost."""
+"""If no message arrives for this many seconds, the missing messages count as lost."""
 _CANCEL_TIMEOUT: Final = 5.0
 
 
@@ -38,9 +38,9 @@ class Traffic:
 
     When the block ends, every confirmed message has either arrived or counts as lost.
 
-    The clients run in their own thread, and the caller's thread starts the nodes and servers. It
-    must be that way round, because the kernel kills these processes when the thread that started
-    them ends.
+    The clients run in a background thread, and the caller's thread starts the nodes and servers.
+    The roles can't be swapped, because the kernel kills those processes when the thread that
+    started them ends.
     """
 
     def __init__(
@@ -53,8 +53,7 @@ class Traffic:
         window: int = 1,
         pause: float = _SEND_INTERVAL,
     ) -> None:
-        """Prepare the traffic. `inbox` is the receiver's Inbox file, either new or from an earlier
-        block.
+        """Prepare the traffic. `inbox` is the receiver's Inbox file, which may already exist.
 
         `window` is how many messages may be unconfirmed; with 1, each message waits for the
         previous confirm. `pause` is the seconds between two messages.
@@ -170,7 +169,7 @@ class Traffic:
                 changed = time.monotonic()
         return left
 
-    # --- in the thread --------------------------------------------------------------------------
+    # --- in the background thread -------------------------------------------------------------
 
     def _work(self) -> None:
         try:

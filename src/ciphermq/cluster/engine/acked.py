@@ -1,4 +1,4 @@
-"""Remembers the batches that a reader acknowledged last, to restore order after a lost channel."""
+"""Remembers the batches last acked on a channel, to restore their order if it is lost."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ class AckedBatches:
     """The most recently acknowledged batches overall, and the last one of each sender."""
 
     def __init__(self, latest: int) -> None:
-        """Remember the `latest` batches overall.
+        """Keep the `latest` most recently acknowledged batches, from all senders together.
 
-        That should be the most batches that RabbitMQ redelivers after their node was cut off from
-        the others.
+        `latest` should be at least the number of batches that RabbitMQ can redeliver after the node
+        that delivered them was cut off from its cluster.
         """
         self._latest: deque[tuple[str, str]] = deque(maxlen=latest)
         self._last: dict[str, str] = {}
-        """The id of each sender's last batch, least recent sender first. The sender's next batch
-        names this batch as its predecessor."""
+        """The id of each sender's last acknowledged batch, with the least recently active sender
+        first. It is needed because the sender's next batch names this batch as its predecessor.
+        """
 
     def add(self, batch: str, sender: str) -> None:
         """Record an acknowledged batch by its id."""

@@ -1,7 +1,7 @@
 """Deletes, purges, peeks into and redrives a queue.
 
-A queue's batches are partly in RabbitMQ and partly with this server's readers, so each operation
-has to cover both.
+Some of a queue's batches wait in RabbitMQ, and others have been prefetched by this server. So each
+operation has to cover both.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ciphermq.server.engine.queue_state import peeked
 
 
 class QueueAdministration:
-    """Operators' actions on whole queues."""
+    """Carries out operators' actions on whole queues."""
 
     def __init__(
         self,
@@ -78,8 +78,10 @@ class QueueAdministration:
         return lost
 
     async def purge(self, queue: str) -> int:
-        """Remove all waiting messages, and return their number. A batch in RabbitMQ counts
-        as one."""
+        """Remove a queue's waiting messages, and return their number.
+
+        A batch that waits in RabbitMQ counts as one message.
+        """
         await self._repaired(queue)
         self._arrivals.require(queue)
         here = sum(self._broker.purge(reader.key) for reader in self._readers.of(queue))
@@ -139,7 +141,10 @@ class QueueAdministration:
         await self._declarations.recount(queue)
 
     async def _all_in_rabbitmq(self, queue: str) -> tuple[Queue, int]:
-        """Requeue this server's undelivered batches; return the queue and their number."""
+        """Return the queue's prefetched but undelivered batches to RabbitMQ.
+
+        Return the queue, and the number of those batches.
+        """
         found = await self._repaired(queue)
         self._arrivals.require(queue)
         await self._topology.learn()
@@ -150,16 +155,14 @@ class QueueAdministration:
         return found, returned
 
     async def with_dead_letters(self, name: str) -> Queue:
-        """Publish this server's pending dead letters for a queue to RabbitMQ, and return
-        the queue."""
+        """Return a queue, after publishing its dead letters that still wait in this server."""
         self._tasks.require_running()
         queue = await self._topology.find(name)
         await asyncio.gather(*map(asyncio.shield, self._returns.publish_waiting(queue)))
         return queue
 
     async def _repaired(self, name: str) -> Queue:
-        """Do what `with_dead_letters` does, and also declare the queue again if RabbitMQ
-        lacks it."""
+        """Call `with_dead_letters`, declare the queue if RabbitMQ has lost it, and return it."""
         await self.with_dead_letters(name)
         await self._repair.queue(name)
         return self._broker.state.queue(name)

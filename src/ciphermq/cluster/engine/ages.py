@@ -27,19 +27,25 @@ from ciphermq.server.engine.arrivals import Arrivals
 from ciphermq.server.engine.interface import OldestSealed
 
 _HELD: Final = "held "
-"""The prefix of a notice that carries a server's name and, for some queues, the time of the oldest
-message that the server holds."""
+"""The prefix of the notice in which a server tells the others how old its unsettled messages are.
+The notice has the server's name, and the time of its oldest message in each queue that has old
+ones.
+"""
 _SHARE_INTERVAL: Final = 5.0
 _SHARED_FOR: Final = 3 * _SHARE_INTERVAL
-"""Seconds after which a server's notice is forgotten unless it is repeated, since the server may
-have stopped."""
+"""Seconds after which we forget another server's report of its oldest messages, unless the server
+repeats it. Otherwise a stopped server's report would count for ever.
+"""
 _LONGEST_WAIT: Final = 15.0
-"""Seconds that a survey may wait behind other surveys before it is skipped. With an older server in
-the cluster, each survey takes a roll call's whole timeout, so many clients' requests would pile up.
+"""Seconds that a search for the oldest sealing times may wait behind other such searches before it
+is skipped. Each search asks all servers. An older server never answers, so each search then runs
+into its timeout, and the requests of many clients would pile up.
 """
 _SUBJECT: Final = "sealed"
 _UNKNOWN: Final = -1
-"""The value reported as the sealing time of batches that can't be inspected."""
+"""The value that a server reports in place of a sealing time if it can't inspect all of a queue's
+batches.
+"""
 
 _decode: Final = msgspec.json.Decoder(tuple[str, dict[str, int]]).decode
 
@@ -54,8 +60,7 @@ class HeldAges:
         self._others: dict[str, tuple[float, dict[str, int]]] = {}
 
     def oldest_ms(self, name: str) -> int:
-        """Return the time of a queue's oldest message at any server, or 0 if no server
-        holds one."""
+        """Return the time of the oldest message that any server holds of a queue, or 0 if none."""
         others = (times.get(name, 0) for _, times in self._others.values())
         return earliest([self._oldest_here_ms(name), *others])
 
@@ -71,9 +76,9 @@ class HeldAges:
                     self._others[server] = time.monotonic() + _SHARED_FOR, times
 
     async def share(self, send: Callable[[str], None]) -> None:
-        """Regularly tell the other servers about old messages here, until cancelled.
+        """Regularly tell the other servers how old this server's unsettled messages are.
 
-        Nothing is sent while all messages are settled promptly.
+        This runs until it is cancelled. Nothing is sent while all messages are settled promptly.
         """
         shared: dict[str, int] = {}
         while True:
@@ -88,8 +93,10 @@ class HeldAges:
 
 
 class SealingSurvey:
-    """Finds when each queue's oldest batch was sealed, and reports if some batches were not
-    visible."""
+    """Finds when the oldest batch in each queue was sealed, in RabbitMQ or at any server.
+
+    The result also says whether every batch could be inspected.
+    """
 
     def __init__(
         self,
@@ -106,8 +113,8 @@ class SealingSurvey:
         self._declarations = declarations
         self._browser = browser
         self._arrivals = arrivals
-        # Surveys run one at a time, because the batches that one survey fetches are invisible to
-        # another.
+        # Run one survey at a time. A survey fetches batches from RabbitMQ to inspect them, and a
+        # concurrent survey would not see those batches.
         self._lock = asyncio.Lock()
         roll_call.subjects[_SUBJECT] = self._answer
 
@@ -127,8 +134,8 @@ class SealingSurvey:
     async def _survey(self, names: list[str], since_ms: int) -> RollResult:
         """Collect the sealing times from all servers and from RabbitMQ.
 
-        The servers and the delay queues are checked both before and after RabbitMQ's queues,
-        because a batch may move between them meanwhile.
+        A batch can move between a server, a delay queue and its own queue while we look. So the
+        servers and the delay queues are checked both before and after the queues themselves.
         """
         delayed = await self._has_delayed()
         before = await self._roll_call.ask(_SUBJECT, names, since_ms)
@@ -154,8 +161,9 @@ class SealingSurvey:
             batches, consumers = await self._declarations.exact_counts(name)
             if not batches:
                 return 0
-            # Inspecting a queue that has consumers would let later batches overtake the inspected
-            # ones.
+            # To inspect batches, we fetch and requeue them. If the queue has consumers, they would
+            # get later batches in the meantime, out of order. So don't inspect such a queue, nor
+            # one that is too long.
             if consumers or batches > MAX_PEEK:
                 return _UNKNOWN
             entries = [entry for entry, _ in await self._browser.first(queue, batches)]
@@ -173,7 +181,8 @@ class SealingSurvey:
         readers = self._readers.of(name)
         if any(each.order or each.checking for each in readers):
             return _UNKNOWN
-        # The declared queue holds the dead letters that are on their way to RabbitMQ.
+        # Also look at the broker's own `Queue` for this name. It holds the dead letters that this
+        # server has not yet published to RabbitMQ.
         queues = filter(None, [self._queues.get(name), *(each.queue for each in readers)])
         return _oldest_of((entry for queue in queues for entry in queue.entries()), since_ms)
 
@@ -181,7 +190,8 @@ class SealingSurvey:
 def _oldest_of(entries: Iterable[QueueEntry], since_ms: int) -> int:
     ids = [entry.batch.id for entry in entries if needs_key(entry)]
     recent = [each for each in ids if each >> TIME_SHIFT >= since_ms]
-    # A manifest's chunks in PostgreSQL may be days older than it.
+    # A batch may be the manifest of a large payload, whose chunks may have been sealed days before
+    # it. So the oldest sealing time is unknown then.
     if any(map(may_be_manifest, recent)):
         return _UNKNOWN
     return earliest(each >> TIME_SHIFT for each in recent)

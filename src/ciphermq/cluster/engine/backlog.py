@@ -8,10 +8,10 @@ first batch arrived no earlier than either of these times:
 2. the arrival time of the last batch that left the queue, by delivery or by expiry.
 
 The age is counted from the later of the two times, so it is an upper bound. The bound is tight
-where it matters. If nobody consumes, it is off by at most one round of counts. If consumers are
-slow, it is off by at most the gap between two batches. Each server sees only its own deliveries, so
-for queues with a backlog the servers send each other time 2. Without that, a busy queue would look
-stuck at every other server.
+where it matters. If nobody consumes, it is off by at most the interval between two counts. If
+consumers are slow, it is off by at most the gap between two batches. Each server sees only its own
+deliveries, so for queues with a backlog the servers tell each other when their last delivered batch
+arrived in the queue. Without that, a busy queue would look stuck at every other server.
 
 The estimate is too low in two cases. A batch that returns to its queue may be counted from its
 return. And if no running server knows either time, the age is counted from when the backlog was
@@ -36,33 +36,42 @@ from ciphermq.cluster.engine.declarations import EXPIRED
 from ciphermq.cluster.engine.notices import EVERYTHING
 
 _BOUNDS: Final = "backlog "
-"""The prefix of a notice with a JSON object that maps queue names to their
-`_Waiting.not_before_ms`."""
+"""The prefix of the notice in which a server shares what it knows about backlogs. A JSON object
+follows, which maps each queue's name to the earliest time at which its waiting batches can have
+arrived.
+"""
 _REQUEST: Final = "backlog?"
-"""The notice with which a server that has started or reconnected asks the others for all their
-bounds."""
+"""The notice with which a server that has started or reconnected asks the others to share all that
+they know about backlogs.
+"""
 
 _SHARE_INTERVAL: Final = 5.0
-"""Seconds between two notices. This is also how often all queues are counted."""
+"""Seconds between two notices about backlogs to the other servers. All queues are counted at about
+the same interval.
+"""
 _QUEUES_PER_NOTICE: Final = 1000
-"""The most queues in one notice. Even with the longest names, a notice stays far below RabbitMQ's
-`max_message_size`."""
+"""The most queues that one notice about backlogs covers. Even with the longest names, such a notice
+stays far below RabbitMQ's `max_message_size`.
+"""
 _EMPTY_FOR_MS: Final = 4000
-"""How long a queue's count must stay 0 before the queue is believed to be empty. RabbitMQ also
-answers 0 when a queue's leader is slow, and one such answer must not reset the age of a stuck
-queue."""
+"""How long RabbitMQ must keep reporting 0 messages before we believe that a queue is empty.
+RabbitMQ also reports 0 when a queue's leader is slow to answer, and one such answer must not reset
+the age of a stuck queue.
+"""
 
 _decode: Final = msgspec.json.Decoder(dict[str, int]).decode
 
 
 @dataclass(slots=True)
 class _Waiting:
-    """What is known about one queue's backlog. Times are milliseconds since 1970, or 0
-    if unknown."""
+    """What this server knows about the batches that wait in one RabbitMQ queue.
+
+    Times are in milliseconds since 1970, or 0 if they are unknown.
+    """
 
     batches: int = 0
     not_before_ms: int = 0
-    """No batch that waits now arrived before this time."""
+    """A lower bound for the arrival time of the batches that are waiting now."""
     first_seen_ms: int = 0
     empty_since_ms: int = 0
     last_taken: Basic.Properties | None = None
@@ -71,7 +80,7 @@ class _Waiting:
 
 
 class Backlog:
-    """The batches that wait in RabbitMQ: how many, and since when."""
+    """Tracks how many batches wait in each RabbitMQ queue, and since when."""
 
     def __init__(self, time_of_day: Callable[[], int]) -> None:
         self._now_ms = time_of_day
@@ -86,8 +95,7 @@ class Backlog:
         return 0 if queue is None else queue.batches
 
     def since_ms(self, name: str) -> int:
-        """Return when a queue's first batch is estimated to have arrived, or 0 if no
-        batch waits."""
+        """Return the estimated arrival time of a queue's first batch, or 0 if no batch waits."""
         queue = self._queues.get(name)
         if queue is None or not queue.batches:
             return 0
@@ -114,8 +122,10 @@ class Backlog:
             queue.not_before_ms = now_ms
 
     def taken(self, name: str, message: DeliveredMessage) -> None:
-        """Record a delivery from a queue. Only the last delivery is parsed, and only
-        when needed."""
+        """Record that RabbitMQ has delivered `message` from a queue to this server.
+
+        Only the last delivery's properties are kept, and they are parsed only when needed.
+        """
         properties = message.header.properties
         queue = self._queue(messages.expired_in(properties) if name == EXPIRED else name)
         queue.last_taken, queue.unshared = properties, True
@@ -142,8 +152,10 @@ class Backlog:
     # --- what other servers see ---------------------------------------------------------------
 
     def on_notice(self, notice: str) -> None:
-        """Handle a server's notice about backlogs. Ignore other notices."""
-        if notice == EVERYTHING:  # after a reconnect, notices in both directions may have been lost
+        """Handle another server's notice about backlogs, and ignore all other notices."""
+        # This notice means that others may have been lost, for example during a reconnect. So ask
+        # the other servers for their backlogs again.
+        if notice == EVERYTHING:
             self._must_request = True
         elif notice == _REQUEST:
             for queue in self._queues.values():
@@ -157,7 +169,7 @@ class Backlog:
                 self._raise_bound(self._queue(name), time_ms)
 
     def notices(self) -> list[str]:
-        """Return the notices to send now. Only queues with a backlog are reported."""
+        """Return the notices to send to the other servers now, about queues with a backlog."""
         bounds = {}
         for name, queue in self._queues.items():
             if queue.unshared and queue.batches:
@@ -174,7 +186,7 @@ class Backlog:
         return due
 
     async def share(self, names: Callable[[], Iterable[str]], send: Callable[[str], None]) -> None:
-        """Regularly refresh the list of queues and send the notices, until cancelled."""
+        """Regularly refresh the list of queues and share their backlogs, until cancelled."""
         while True:
             self.listed(names())
             for notice in self.notices():

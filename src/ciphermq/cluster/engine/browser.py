@@ -41,17 +41,19 @@ from ciphermq.server.engine.queue_state import peeked
 _POLL_INTERVAL: Final = 0.05
 _POLLS: Final = 20
 _PURGE_PREFETCH: Final = 32
-"""Batches that a purge fetches and removes together. The number is small because each may have a
-megabyte."""
+"""How many batches a purge fetches and removes at a time. The number is small because a batch can
+be a megabyte in size.
+"""
 _IDLE_TIMEOUT: Final = 1.0
-"""Seconds without a delivery after which a purge takes the queue to be empty."""
+"""If no batch arrives for this many seconds, a purge assumes that the queue is empty."""
 _SEARCH_TIMEOUT: Final = 20.0
-"""The most seconds that a search for one batch may take. A search holds every batch that it has
-passed, and should end before the client's request times out."""
+"""The most seconds that a search through a queue for one batch may take. The search keeps every
+batch that it has looked at unacked, and it should end before the client's request times out.
+"""
 
 
 class QueueBrowser:
-    """Gets messages from RabbitMQ one by one, for operators."""
+    """Inspects, purges and redrives the batches in RabbitMQ's queues, for operators' commands."""
 
     def __init__(
         self,
@@ -74,13 +76,13 @@ class QueueBrowser:
         self._on_redrive = on_redrive
         self._moved = 0
         self.channels = 0
-        """How many channels the browser has open. RabbitMQ's counts leave out the batches that
-        these channels hold."""
+        """How many channels the browser has open. While one is open, RabbitMQ's message counts may
+        be too low, because they leave out the batches that the channel has fetched.
+        """
 
     @asynccontextmanager
     async def _channel(self) -> AsyncIterator[Channel]:
-        """Yield a new channel, and close it afterwards, which requeues its
-        unacknowledged messages."""
+        """Yield a new channel and close it afterwards, which requeues its unacked messages."""
         channel = await self._connection.channel()
         self.channels += 1
         try:
@@ -121,12 +123,13 @@ class QueueBrowser:
         return found
 
     async def _wait_for_return(self, name: str, ready: int) -> None:
-        """Wait until RabbitMQ has requeued a closed channel's batches, so the queue has `ready`
-        again.
+        """Wait until the queue `name` has `ready` batches again, after we have closed a channel.
 
-        Otherwise a purge right afterwards would miss these batches.
+        RabbitMQ needs a moment to requeue a closed channel's batches. Without this wait, a purge
+        right afterwards would miss them.
 
-        The wait is short, because a consumer may take the batches at once.
+        The wait is short, because a consumer may take the batches at once, and the count is then
+        never reached.
         """
         async with self._channel() as channel:
             for _ in range(_POLLS):
@@ -142,7 +145,8 @@ class QueueBrowser:
     ) -> int:
         """Remove the `waiting` batches of a queue in RabbitMQ; return how many were there.
 
-        The batches are removed in groups, and `on_removal` is awaited before each group.
+        The batches are fetched and acked in groups. `on_removal` is awaited for each group before
+        it is acked.
         """
         arrived: asyncio.Queue[DeliveredMessage] = asyncio.Queue()
         removed = 0
@@ -174,9 +178,9 @@ class QueueBrowser:
     ) -> int:
         """Move up to `most` dead letters back to their queues; return how many messages.
 
-        `waiting` is RabbitMQ's count of batches. The redrive stops there, so that messages which
-        become dead letters again are not moved twice. `at_least` is the number of batches that are
-        certainly in the queue, although RabbitMQ may still be requeueing them.
+        `waiting` is RabbitMQ's count of the queue's batches. The redrive stops after that many, so
+        that a message that becomes a dead letter again is not moved twice. `at_least` is the number
+        of batches that are certainly in the queue, although RabbitMQ may still be requeueing them.
         """
         moved = seen = kept = polls = 0
         problem: Refused | None = None
@@ -211,8 +215,10 @@ class QueueBrowser:
     async def _redrive_one(
         self, queue: Queue, message: DeliveredMessage, most: int | None, check: RedriveCheck | None
     ) -> int:
-        """Publish up to `most` of a batch's dead letters to their original queue, and return how
-        many."""
+        """Publish a batch's dead letters to their original queue, and return how many.
+
+        If the batch has more than `most` dead letters, the rest are republished to `queue`.
+        """
         state = messages.read(message.header.properties)
         if state is None or state.dead is None:
             raise NotFound(f"queue {queue.spec.name!r} holds a message that is no dead letter")
@@ -253,8 +259,7 @@ class QueueBrowser:
     async def _republish_rest(
         self, queue: Queue, sealed: bytes, state: BatchState, bits: Bitmap
     ) -> None:
-        """Republish a batch to `queue` without the messages `bits`, unless no message would be
-        left."""
+        """Republish a batch to `queue` without the messages `bits`, if any others are left."""
         if rest := bitmap.decode(state.live, state.messages) & ~bits:
             left = bitmap.encode(rest, state.messages)
             await self._publish(sealed, msgspec.structs.replace(state, live=left), queue.spec.name)
@@ -283,7 +288,7 @@ class QueueBrowser:
     async def _dead_letter(
         self, queue: Queue, broker_id: int, *, remove: bool
     ) -> AsyncIterator[tuple[DeliveredMessage, BatchState, Bitmap]]:
-        """Find a dead letter and hold its batch during the block.
+        """Find a dead letter, and keep its batch fetched but unacked during the block.
 
         With `remove`, the dead letter is removed after the block.
         """
@@ -301,7 +306,8 @@ class QueueBrowser:
                             await channel.basic_ack(message.delivery_tag)
                             ready -= bit == bitmap.decode(state.live, state.messages)
                         return
-                    # Any further batches arrived after the search began.
+                    # Stop once we have seen as many batches as the queue had at the start. Any
+                    # further batches arrived after the search began.
                     if message.delivery_tag >= ready:
                         break
                     if time.monotonic() > deadline:

@@ -40,5 +40,9 @@ async def available(work: Awaitable[T]) -> T:
 
 @lru_cache(maxsize=1)
 def _log_failure(reason: str, _when: float) -> None:
-    """Log why the database can't be used. The cache suppresses repeats with the same `_when`."""
+    """Log why the database can't be used.
+
+    `_when` numbers the current interval of time. Because of `lru_cache`, the same reason is logged
+    only once in each interval.
+    """
     _log.error("the database can't be used", reason=reason)

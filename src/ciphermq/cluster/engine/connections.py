@@ -1,4 +1,4 @@
-"""Connections to the nodes of a RabbitMQ cluster, and explanations when they fail."""
+"""Connects to the nodes of a RabbitMQ cluster, and explains why a connection has failed."""
 
 from __future__ import annotations
 
@@ -26,11 +26,13 @@ _CONNECT_TIMEOUT: Final = 10.0
 _HEAD_START: Final = 1.0
 """Seconds that a node has to answer before the next node is tried in parallel."""
 _RECONNECT_GRACE: Final = 5.0
-"""Seconds that a lost connection has to reach a node again before it can count as cut off."""
+"""The minimum seconds for which a server tries to reconnect to RabbitMQ before it considers itself
+cut off.
+"""
 _CLOSE_TIMEOUT: Final = 5.0
 _CANCEL_INTERVAL: Final = 0.2
 _RETRY_DELAY: Final = 0.2
-"""Seconds between two rounds through all nodes."""
+"""Seconds to wait after every node has failed, before trying all nodes again."""
 _NONE: Final[Mapping[HostPort, float]] = {}
 
 FAILURES: Final = (AMQPError, OSError, RuntimeError, TimeoutError)
@@ -43,7 +45,7 @@ logging.getLogger("aiormq").setLevel(logging.CRITICAL)
 
 
 class ClusterOptions(msgspec.Struct, frozen=True):
-    """Where the cluster is, and how to log in."""
+    """The addresses of a RabbitMQ cluster's nodes, and the settings for logging in to them."""
 
     nodes: tuple[HostPort, ...]
     vhost: str = "/"
@@ -52,7 +54,7 @@ class ClusterOptions(msgspec.Struct, frozen=True):
     tls: ssl.SSLContext | None = None
     """The TLS context, or None to connect without TLS."""
     timeout: float = 30.0
-    """Seconds that a request waits for the cluster, during an election for example."""
+    """Seconds that a request waits for the cluster, for example while a queue elects a leader."""
 
 
 async def end_tasks(*tasks: asyncio.Task[Any]) -> None:
@@ -70,13 +72,13 @@ async def end_tasks(*tasks: asyncio.Task[Any]) -> None:
 
 
 async def close_channel(channel: Channel) -> None:
-    """Close a channel, and don't wait long for RabbitMQ's answer."""
+    """Close a channel. Ignore errors, and wait at most `_CLOSE_TIMEOUT` for RabbitMQ's answer."""
     if channel.is_closed:
         return
     with suppress(*FAILURES):
         async with asyncio.timeout(_CLOSE_TIMEOUT):
-            # Pass an ordinary error. By default, tasks that wait on the channel would get
-            # `CancelledError`, which would end them.
+            # aiormq raises the given error in all tasks that wait on the channel. Its default is
+            # `CancelledError`, which would end those tasks, so pass an ordinary error.
             await channel.close(ChannelInvalidStateError("the channel was closed"))
 
 
@@ -88,8 +90,8 @@ class ClusterConnection:
     ) -> None:
         """Prepare the connection, without connecting yet.
 
-        `purpose` is shown on RabbitMQ's management page. `avoided` maps nodes to a time on the
-        event loop's clock, until which they are tried last.
+        `purpose` names the connection on RabbitMQ's management page. `avoided` lists the nodes that
+        should be tried last, each with the event-loop time until which that applies.
         """
         self._options = options
         self._purpose = purpose
@@ -103,8 +105,9 @@ class ClusterConnection:
         self.failure: str | None = None
         """Why the last attempt to connect failed, or None if it succeeded."""
         self.channel_max = 0
-        """The most channels that the last node allowed on the connection, or 0 if unlimited or
-        unknown."""
+        """The limit on channels that the most recently connected node has set, or 0 if there is no
+        limit or it is unknown.
+        """
 
     @property
     def node(self) -> HostPort:
@@ -117,12 +120,12 @@ class ClusterConnection:
         return self._connecting_since is not None
 
     def is_cut_off(self) -> bool:
-        """Return whether no node accepts a connection, and the last node must have dropped the old
-        one.
+        """Return whether no node has accepted a connection for so long that we are cut off.
 
-        Until its heartbeat timeout, that node may keep this server's deliveries, even if a firewall
-        has reset our end of the connection. If a receiver moved to another server earlier, it would
-        get newer messages first.
+        This becomes True only when the last node must have dropped our old connection by its
+        heartbeat timeout. Until then that node may keep our unacked deliveries, even if a firewall
+        has reset our end of the connection. If a receiver moved to another server sooner, it would
+        get newer messages before those.
         """
         since = self._connecting_since
         if since is None:
@@ -203,8 +206,7 @@ class ClusterConnection:
         raise ClusterError(f"no RabbitMQ node lets this server in: {'; '.join(reasons)}")
 
     def _discard(self, connecting: asyncio.Task[NodeConnection]) -> None:
-        """Cancel a connection attempt that is no longer needed, and abort it if it
-        succeeds anyway."""
+        """Cancel a connection attempt, and abort the connection if it is made all the same."""
 
         def ended(task: asyncio.Task[NodeConnection]) -> None:
             self._discarded.discard(task)
@@ -216,8 +218,7 @@ class ClusterConnection:
         connecting.add_done_callback(ended)
 
     def leave(self) -> None:
-        """Abort the connection although it seems to work, so that the next one goes to another
-        node."""
+        """Abort the current connection, so that the next use connects to another node."""
         if self._connection is not None:
             self._connection.abort()
 
@@ -245,8 +246,7 @@ class ClusterConnection:
 
     @property
     def alarm(self) -> str | None:
-        """RabbitMQ's reason for blocking publishes on this connection, or None if they are not
-        blocked."""
+        """Why RabbitMQ blocks publishes on this connection, or None if it doesn't."""
         connection = self._connection
         return None if connection is None or connection.is_closed else connection.alarm
 
@@ -281,13 +281,13 @@ class ClusterConnection:
         return connection
 
     def _explain(self, error: BaseException) -> str:
-        """Explain a failure to connect, and what to do about it. The text never has
-        the password."""
+        """Explain why connecting failed and what to do about it, without showing the password."""
         options = self._options
         while isinstance(error.__cause__, OSError):
             error = error.__cause__
         said = str(error)
-        # aiormq says only that the virtual host was not opened, and not RabbitMQ's reason.
+        # aiormq only says that the virtual host was not opened, and drops RabbitMQ's reason. So
+        # name both possible causes.
         if "vhost" in said or "Connection.OpenOk" in said:
             return (
                 f"the virtual host {options.vhost!r} is missing there, or the user "

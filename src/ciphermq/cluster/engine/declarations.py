@@ -41,11 +41,15 @@ from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 EXPIRED: Final = "ciphermq.expired"
 """The queue to which RabbitMQ moves the expired messages of all other queues."""
 DUE: Final = "ciphermq.due"
-"""The queue to which RabbitMQ moves a delayed batch after each stage of its delay."""
+"""The queue to which RabbitMQ moves a delayed batch whenever its time in one of the delay queues is
+over. See `delays`.
+"""
 DELAY: Final = "ciphermq.delay."
 """The name prefix of the queues in which delayed batches wait. See `delays`."""
 FOREIGN: Final = "ciphermq.foreign"
-"""The queue for messages that another program, not a CipherMQ server, has published."""
+"""The queue in which the servers put messages that some other program has published to their
+queues.
+"""
 
 _QUORUM: Final = {"x-queue-type": "quorum", "x-overflow": "reject-publish"}
 _NO_DELIVERY_LIMIT: Final = {"x-delivery-limit": 2**31 - 1}
@@ -58,23 +62,27 @@ _EXPIRES: Final = {
     "x-dead-letter-strategy": "at-least-once",
 }
 _PROMPT_RETURN: Final = "x-consumer-disconnected-timeout"
-"""The queue argument for how many milliseconds RabbitMQ 4.3 waits before it requeues a lost node's
-deliveries. The default is longer than `order` waits for them. Older versions requeue them at once,
-and ignore this argument."""
+"""The name of the queue argument that sets how many milliseconds RabbitMQ 4.3 waits before it
+requeues the deliveries of a lost node. We set it to 0, because the default is longer than a server
+waits to put such batches back in order (see `order`). Older versions of RabbitMQ requeue at once,
+and ignore this argument.
+"""
 _COUNT_TTL: Final = 0.25
 """Seconds for which a queue's counts are cached."""
 _COUNT_INTERVAL: Final = 5.0
 """The minimum seconds between two counts of all queues."""
 _INTERVAL_FACTOR: Final = 10
-"""The interval between two counts of all queues is also at least this many times as long as the
-last count took."""
+"""If counting all queues is slow, the next count waits at least this many times as long as the last
+one took.
+"""
 _DEFAULTS: Final = QueueSpec("")
 
-# RabbitMQ's error texts are matched only by their beginnings. The rest contains a name that a
-# client chose, which could imitate any words, and the text is cut off after 255 bytes.
+# Match RabbitMQ's error texts only by their beginnings. The rest of a text contains a name that a
+# client chose, which could imitate any words, and RabbitMQ cuts the text off after 255 bytes.
 _ABSENT: Final = ("NOT_FOUND - no queue", "NOT_FOUND - no exchange")
-"""The texts for a queue or exchange that doesn't exist. The code NOT_FOUND alone is not enough,
-because RabbitMQ also uses it for a queue that it can't reach."""
+"""How RabbitMQ's error texts begin if a queue or exchange doesn't exist. The code NOT_FOUND alone
+is not enough, because RabbitMQ also uses it for a queue that it can't reach.
+"""
 _OTHER_SETTINGS: Final = "PRECONDITION_FAILED - inequivalent arg"
 _AT_LIMIT: Final = "PRECONDITION_FAILED - cannot declare"
 
@@ -83,7 +91,7 @@ class _Counts(NamedTuple):
     at: float
     batches: int
     consumers: int
-    """The consumers of other servers."""
+    """How many of the queue's consumers in RabbitMQ belong to other servers."""
 
 
 def has_limit(spec: QueueSpec) -> bool:
@@ -92,7 +100,7 @@ def has_limit(spec: QueueSpec) -> bool:
 
 
 def exceeded(spec: QueueSpec) -> list[str]:
-    """Return the names of the limits that are now higher than when the queue was declared.
+    """Return the names of a queue's limits that an update has raised above the declared values.
 
     RabbitMQ still enforces the declared values.
     """
@@ -105,10 +113,11 @@ def exceeded(spec: QueueSpec) -> list[str]:
 
 
 def arguments(spec: QueueSpec) -> dict[str, Any]:
-    """Return the arguments with which a queue is declared in RabbitMQ. They can never change there.
+    """Return the arguments with which a queue is declared in RabbitMQ.
 
-    They come from the queue's original declaration. A limit that was raised while the queue was in
-    another engine is left out.
+    A queue's arguments can never change in RabbitMQ, so they come from its original declaration,
+    not from later updates. But a limit may have been raised while the queue was in a server's
+    journal. Such a limit is left out, or RabbitMQ would enforce the lower value.
     """
     if spec.declared is not None:
         unlimited = {member: getattr(_DEFAULTS, member) for member in exceeded(spec)}
@@ -129,8 +138,10 @@ def arguments(spec: QueueSpec) -> dict[str, Any]:
 
 
 def explain(what: str, error: BaseException) -> Refused:
-    """Turn RabbitMQ's `error` about the object `what` into an error that tells a client
-    the cause."""
+    """Turn an error from RabbitMQ into one that tells a client the cause.
+
+    `what` names the queue, exchange or binding in the message.
+    """
     said = str(error)
     match error:
         case ChannelPreconditionFailed() if said.startswith(_AT_LIMIT):
@@ -158,7 +169,7 @@ def explain(what: str, error: BaseException) -> Refused:
 
 
 class Declarations:
-    """Declares, deletes and counts in RabbitMQ.
+    """Declares and deletes queues, exchanges and bindings in RabbitMQ, and counts messages.
 
     Each operation has its own channel, because an AMQP error closes the channel.
     """
@@ -174,11 +185,12 @@ class Declarations:
         """A callback that gets a queue's name and its number of waiting batches after each count.
         """
         self.on_missing: Callable[[str], None] = lambda _: None
-        """A callback that gets the name of a queue that a count found missing in RabbitMQ."""
+        """A callback that gets a queue's name if counting has shown that RabbitMQ lacks the queue.
+        """
 
     @asynccontextmanager
     async def _channel(self, what: str) -> AsyncIterator[Channel]:
-        """Yield a new channel, and turn its errors into explanations about the object `what`."""
+        """Yield a new channel, and translate its errors with `explain`. `what` names the object."""
         channel = await self._connection.channel()
         try:
             yield channel
@@ -191,14 +203,16 @@ class Declarations:
 
     async def queue(self, spec: QueueSpec) -> None:
         """Declare a queue."""
-        # The servers' own queues don't get this argument. They need no order, and older servers
-        # declare them without it at their start.
+        # Ask RabbitMQ to requeue a lost node's deliveries at once, except in the servers' internal
+        # queues. Those need no order, and older servers declare them without this argument at each
+        # start.
         prompt = {} if spec.name.startswith(RESERVED) else {_PROMPT_RETURN: 0}
         try:
             await self._declare(spec.name, arguments(spec) | prompt)
         except PreconditionFailed as error:
-            # A queue that an older server declared lacks this argument, and RabbitMQ 4.3 refuses
-            # the mismatch. In that case, declare the queue without it.
+            # A queue that an older server has declared lacks the argument `_PROMPT_RETURN`, and
+            # RabbitMQ 4.3 refuses the mismatch. In that case, declare the queue without the
+            # argument.
             if not str(error.__cause__).startswith(f"{_OTHER_SETTINGS} '{_PROMPT_RETURN}'"):
                 raise
             await self._declare(spec.name, arguments(spec))
@@ -278,7 +292,7 @@ class Declarations:
 
     @asynccontextmanager
     async def probe(self, name: str) -> AsyncIterator[QueueProbe]:
-        """Yield a `QueueProbe` of the queue, on its own channel."""
+        """Yield a `QueueProbe`, which gets reliable counts of the queue, on its own channel."""
         async with self._channel(f"queue {name!r}") as channel:
             probe = QueueProbe(channel, name)
             try:
@@ -287,8 +301,7 @@ class Declarations:
                 await probe.leave()
 
     async def exact_counts(self, name: str) -> ExactCounts:
-        """Return the counts that the queue's leader reports, waiting for it if needed.
-        See `probe`."""
+        """Return reliable counts from the queue's leader, waiting for a leader if necessary."""
         async with self.probe(name) as probe:
             return await probe.counts()
 
@@ -304,16 +317,17 @@ class Declarations:
         return found.batches, found.consumers
 
     def start_counting(self, names: Callable[[], list[str]], here: Callable[[str], int]) -> None:
-        """Start the background task that counts requested queues at once, and all queues
-        periodically.
+        """Start the background task that counts the batches and consumers of the queues.
 
-        `here` returns how many of RabbitMQ's consumers of a queue are this server's.
+        The task counts a queue as soon as `recent_counts` asks for it, and counts all queues in
+        `names` periodically. `here` returns how many of a queue's consumers in RabbitMQ are this
+        server's.
         """
         self._here = here
         self._counter = asyncio.get_running_loop().create_task(restarting(self._count, names))
 
     async def recount(self, name: str) -> None:
-        """Count a queue now, so that `recent_counts` shows a client the result of its change."""
+        """Count a queue now, so that a client that has just changed it sees the new counts."""
         await self._count_these({name})
 
     async def _count(self, names: Callable[[], list[str]]) -> None:
@@ -334,11 +348,14 @@ class Declarations:
                 all_at = loop.time() + max(_COUNT_INTERVAL, _INTERVAL_FACTOR * took)
 
     async def _count_these(self, names: set[str]) -> None:
-        """Count the queues on one channel. A missing queue closes the channel, so another is
-        opened."""
+        """Count the batches and consumers of the queues `names`.
+
+        They share one channel. RabbitMQ closes the channel if a queue is missing, and the remaining
+        queues are then counted on a new channel.
+        """
         left = 0
-        # Stop if a pass counts nothing, as when no channel can be opened. The next round tries
-        # again.
+        # Stop if an attempt has not got through any of the queues, which happens when no channel
+        # can be opened. The next periodic count tries again.
         while 0 < len(names) != left:
             left = len(names)
             name = ""

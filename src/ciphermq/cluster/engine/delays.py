@@ -1,10 +1,10 @@
-"""Delays batches in RabbitMQ, with a ladder of queues whose messages expire.
+"""Delays batches by passing them through RabbitMQ queues with fixed times to live.
 
 A quorum queue expires messages only in queue order, so one queue can't hold different delays.
 Instead there is a queue for each of the times 1, 2, 4 … seconds. A batch waits in the queue with
 the longest time that ends before the batch is due. It then expires into the queue `DUE`, and a
 server forwards it to the next delay queue or, in the last second, to its destination. The server
-that reads it there holds it back until it is due.
+that reads the batch from its destination queue holds it back for the rest of that second.
 """
 
 from __future__ import annotations
@@ -46,7 +46,9 @@ QUEUES: Final = tuple(
 _RETRY_DELAY_MS: Final = 1500
 """How much longer a due batch is delayed if its destination queue is full."""
 _MAX_KNOWN: Final = 10_000
-"""How many forwarded messages are remembered, to deduplicate RabbitMQ's redeliveries."""
+"""How many forwarded delayed batches are remembered, so that a batch isn't forwarded twice if
+RabbitMQ redelivers it.
+"""
 
 _log = get_logger("engine")
 
@@ -70,8 +72,9 @@ class DelayedBatches:
         """The delay queues that refused the last batch sent to them."""
         self._sent = 0
         self._server = secrets.token_hex(4)
-        """A random part of each message id, because two messages that carry the same batch need
-        different ids."""
+        """A random string that this server puts into each AMQP message id. Two messages that carry
+        the same batch need different ids, even if different servers publish them.
+        """
         self._sent_on: dict[str, asyncio.Task[None]] = {}
 
     async def send(self, sealed: Sealed, state: BatchState, names: list[str]) -> None:
@@ -100,8 +103,8 @@ class DelayedBatches:
                 self._refusing.discard(waits.name)
             await self._publisher.publish(sealed, properties, exchange="", key=waits.name)
         except (BadRequest, NotFound, PreconditionFailed, QueueFull, Unroutable) as error:
-            # The delay queue has no leader, or somebody has deleted it. The next attempt declares
-            # it again.
+            # The delay queue has no leader, or somebody has deleted it. Remember that, so that the
+            # next attempt checks the queue and declares it again if it is missing.
             self._refusing.add(waits.name)
             with Uncertainty(error.maybe_stored):
                 raise Unavailable(f"no batch can be delayed now: {error}") from error
@@ -109,7 +112,7 @@ class DelayedBatches:
     async def send_on(
         self, message_id: str, sealed: Sealed, state: BatchState, names: list[str]
     ) -> None:
-        """Forward a batch that has waited for one stage of its delay.
+        """Forward a batch that has left a delay queue, to the next one or to its destination.
 
         If the channel is lost meanwhile, RabbitMQ redelivers the same message. It is recognised by
         `message_id`, and not forwarded twice.
@@ -139,7 +142,8 @@ class DelayedBatches:
                 if any([await self._repair.queue(name) for name in names]):
                     raise Unavailable(str(error)) from error
                 _log.warning("a delayed batch is dropped: its queue was deleted", queue=names[0])
-        # Retry after any refusal, even of a limit that was lowered meanwhile.
+        # Turn every refusal into `Unavailable`, so that the caller retries. This includes refusals
+        # by a limit that was lowered while the batch waited.
         except Refused as error:
             self._sent_on.pop(message_id, None)
             raise Unavailable(str(error)) from error

@@ -1,10 +1,10 @@
 """Deletes a queue only if it is empty or unused, which RabbitMQ can't do for a quorum queue.
 
-A `QueueProbe` decides whether the queue is empty. But other servers keep publishing until they hear
-of the `DeletionFence`, and servers of earlier releases ignore the fence. So a batch may arrive
-between the decision and the deletion. The probe consumes from the queue until it is deleted, and so
-receives such a batch. The queue is then declared again, the batch is put back, and the client is
-told that the queue was not empty.
+A `QueueProbe` decides whether the queue is empty. A `DeletionFence` then tells all servers to stop
+publishing to the queue. But they keep publishing until they hear of the fence, and servers of
+earlier releases ignore it. So a batch may arrive between the decision and the deletion. The probe
+consumes from the queue until it is deleted, and so receives such a batch. The queue is then
+declared again, the batch is put back, and the client is told that the queue was not empty.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ from ciphermq.server.broker.queues import Queue
 from ciphermq.server.engine.clock import BrokerClock
 
 _RELEASE_TIMEOUT: Final = 3.0
-"""Seconds to wait for the queue's consumers to go. A server keeps its RabbitMQ consumer for a
-second after its client's consumer has ended."""
+"""Seconds that a deletion waits for the queue's consumers in RabbitMQ to end. The wait is needed
+because a server keeps its RabbitMQ consumer for a second after its client's consumer has ended.
+"""
 _POLL_INTERVAL: Final = 0.1
 
 _log = get_logger("engine")
@@ -75,11 +76,12 @@ class ConditionalDeletion:
     async def delete(self, queue: Queue, *, if_empty: bool, if_unused: bool) -> int:
         """Delete a queue; return how many batches were lost with it.
 
-        Raises `PreconditionFailed` unless the conditions hold for certain, `NotFound`, and
-        `Unavailable`.
+        Raises `PreconditionFailed` unless the conditions hold for certain. May also raise
+        `NotFound` or `Unavailable`.
         """
-        # The work is shielded, so that a client's disconnection can't stop it after the deletion
-        # and before late batches are put back.
+        # Batches can arrive while the queue is being deleted, and must then be put back. Shield the
+        # work from cancellation, so that a client's disconnection can't stop it between the
+        # deletion and that step.
         task = self._tasks.track(self._delete(queue, if_empty=if_empty, if_unused=if_unused))
         return await asyncio.shield(task)
 
@@ -96,8 +98,8 @@ class ConditionalDeletion:
     async def _require_unused(self, name: str) -> None:
         if consumers := (await self._declarations.exact_counts(name)).consumers:
             raise _in_use(name, consumers)
-        # Check this server again, because RabbitMQ doesn't see a consumer that has started on a
-        # paused reader.
+        # Check this server's own consumers again. We have paused our reading of the queue, so
+        # RabbitMQ doesn't know of a client that has started to consume here since.
         self._check_here(name, if_empty=False, if_unused=True)
 
     def _check_here(self, name: str, *, if_empty: bool, if_unused: bool) -> None:
@@ -110,10 +112,10 @@ class ConditionalDeletion:
 
     @asynccontextmanager
     async def _without_readers(self, name: str) -> AsyncIterator[None]:
-        """Pause this server's readers of a queue during the block, and requeue their waiting
-        batches.
+        """Stop reading a queue during the block, and requeue the prefetched batches.
 
-        RabbitMQ then counts a reader as a consumer only if its client holds messages.
+        RabbitMQ then counts this server as a consumer only if one of its clients still holds
+        messages.
         """
         readers = self._readers.of(name)
         try:
@@ -145,16 +147,17 @@ class ConditionalDeletion:
         async def delete(spec: QueueSpec) -> None:
             async with self._declarations.probe(name) as probe:
                 _require_empty(name, await probe.counts(), if_unused=if_unused)
-                # Raise the fence only after the first check, so that a deletion that is refused
-                # anyway doesn't disturb senders.
+                # Only now tell all servers to refuse batches for the queue. If that came before the
+                # first check, a deletion that is refused anyway would disturb senders.
                 deletion = await fence.enter_async_context(self._fence.around(name))
                 _require_empty(name, await probe.counts(), if_unused=if_unused)
                 self._check_here(name, if_empty=True, if_unused=if_unused)
                 deletion.outcome = DeletionOutcome.UNKNOWN
                 await self._delete_and_collect_late(probe, name, late)
             if late:
-                # Declare the queue again while still holding the lock. Otherwise another server
-                # could find it missing and report it as lost.
+                # Batches arrived during the deletion, so the queue was not empty. Declare it again
+                # while we still hold the lock on its row. Otherwise another server could find it
+                # missing and report it as lost.
                 await self._declarations.queue(spec)
                 raise _not_empty(name, len(late))
             deletion.outcome = DeletionOutcome.DELETED
@@ -172,8 +175,7 @@ class ConditionalDeletion:
     async def _delete_and_collect_late(
         self, probe: QueueProbe, name: str, late: list[DeliveredMessage]
     ) -> None:
-        """Delete a queue in RabbitMQ, and add to `late` the messages that arrived after it was
-        empty."""
+        """Delete a queue in RabbitMQ, and add to `late` any messages that arrived meanwhile."""
         try:
             await self._declarations.delete_queue(name)
             await probe.wait_for_deletion()

@@ -120,8 +120,8 @@ class RabbitEngine:
     ) -> None:
         """Prepare the engine. `topology` stores the declarations that the cluster's servers share.
 
-        `may_return` says whether this server may use the cluster even though its queues were moved
-        back to a journal.
+        `may_return` matters if the cluster's queues were moved back to a server's journal. If it is
+        False, `start` then refuses to use the cluster.
         """
         self._may_return = may_return
         self.clock = clock or BrokerClock()
@@ -132,17 +132,19 @@ class RabbitEngine:
         self._store = DeliveredBatches(self.clock.time_of_day)
         bounds = limits or BrokerLimits()
         self._max_queues = bounds.max_queues
-        # The broker's own queue limit is lifted, because it would also count the readers' queues.
-        # `ClusterTopology` enforces the real limit.
+        # Lift the `Broker`'s own limit on queues, because it would also count the internal queue of
+        # each `QueueReader`. `ClusterTopology` enforces the configured limit instead.
         self._broker = Broker(self._store, msgspec.structs.replace(bounds, max_queues=2**62))
         self._readers = QueueReaders()
         self._tasks = EngineTasks()
         self._on_group_change: list[Callable[[str], None]] = []
         self._losses = QueueLosses(topology.losses)
         self.arrivals = Arrivals()
-        """The messages that a move has yet to bring from another engine."""
+        """Tracks the messages that have yet to arrive while queues are being moved here from a
+        journal.
+        """
         self.backlog = Backlog(self.clock.time_of_day)
-        """The backlog in RabbitMQ, for monitoring."""
+        """Tracks how many batches wait in each RabbitMQ queue and since when, for monitoring."""
 
     # --- starting and stopping ----------------------------------------------------------------
 
@@ -238,9 +240,9 @@ class RabbitEngine:
         await self._reading.close()
 
     def deduplicate_with(self, key: bytes, published: Iterable[DedupRecord]) -> None:
-        """Drop duplicates of the batches `published` at another engine.
+        """From now on, drop duplicates of the batches that were `published` at the former engine.
 
-        `key` is the key of that engine's fingerprints.
+        Batches are recognised by a keyed hash. `key` is the former engine's key for that hash.
 
         Call this before anything is published here.
         """
@@ -451,7 +453,7 @@ class RabbitEngine:
     # --- topology -----------------------------------------------------------------------------
 
     def _on_notice(self, notice: str) -> None:
-        """Pass a notice from any server to each part that may be interested."""
+        """Pass a notice, which any server may have broadcast, to each part that may need it."""
         if not self._tasks.running:
             return
         self.backlog.on_notice(notice)
@@ -505,12 +507,13 @@ class RabbitEngine:
         await self._topology.declare_exchange(spec)
 
     def _on_delete(self, name: str) -> None:
-        """End the consumers of a queue that is deleted, and forget what was read from it."""
+        """End the consumers of a deleted queue, and forget the batches that were read from it."""
         self._manager.end(name, f"queue {name!r} was deleted")
         self.backlog.emptied(name)
         for entry in self._broker.state.queues[name].entries():
-            # These messages were being moved into the deleted queue. Don't ack their originals, so
-            # that RabbitMQ redelivers them from their source queue.
+            # These messages were about to be published to the deleted queue, as dead letters of
+            # another queue. Don't ack their original batches, so that RabbitMQ redelivers them from
+            # that other queue.
             self._store.disown(entry.batch.seq)
 
     async def delete_queue(
@@ -539,8 +542,7 @@ class RabbitEngine:
     # --- metrics ------------------------------------------------------------------------------
 
     def _info(self, queue: Queue) -> QueueInfo:
-        """Return a queue's counts. This server's part is exact, and RabbitMQ's part is slightly
-        stale."""
+        """Return a queue's counts, adding this server's exact counts to RabbitMQ's cached ones."""
         name = queue.spec.name
         here = [reader.queue.info for reader in self._readers.of(name)]
         waiting, consumers = self._declarations.recent_counts(name)
@@ -568,12 +570,17 @@ class RabbitEngine:
         return msgspec.structs.replace(state, held_up_by=PAUSED) if paused else state
 
     def oldest_message_ms(self, name: str) -> int:
-        """Return since when a queue's oldest message has waited. For RabbitMQ, this is
-        an estimate."""
+        """Return the time since which a queue's oldest message has waited.
+
+        For messages that wait in RabbitMQ, this is an estimate.
+        """
         return earliest([self.backlog.since_ms(name), self._held_ages.oldest_ms(name)])
 
     async def oldest_sealed(self, names: list[str], since_ms: int) -> list[OldestSealed]:
-        """Return each queue's earliest sealing time, in RabbitMQ or at any server."""
+        """Return, for each queue, when its oldest batch was sealed.
+
+        This covers the batches that wait in RabbitMQ, and those that any server holds.
+        """
         self._tasks.require_running()
         return await self._survey.oldest(names, since_ms)
 
@@ -585,7 +592,8 @@ class RabbitEngine:
 
     async def payloads(self, prefix: str) -> list[QueueInfo]:
         """Return the chunk queues of the large payloads whose names begin with `prefix`."""
-        # No queue's name has unprintable characters, and PostgreSQL would fail on a NUL.
+        # A prefix with unprintable characters matches no name. Don't query PostgreSQL for it,
+        # because a NUL character would make the query fail.
         return await self._uploads.begun(prefix) if prefix.isprintable() else []
 
     def exchange(self, name: str) -> ExchangeSpec | None:
@@ -610,7 +618,8 @@ class RabbitEngine:
         return self._uploads.publish(publish)
 
     def _on_published(self, header: Header) -> None:
-        self._dispatch.wake()  # the dispatch sets the timer that ends the batch's deduplication
+        # `Dispatch` sets the timer after which the batch is dropped from the deduplication index.
+        self._dispatch.wake()
         self._store.emit("published", header.batch_id, header.count)
 
     # --- delivering ---------------------------------------------------------------------------
@@ -628,8 +637,10 @@ class RabbitEngine:
         exclusive: bool = False,
         kind: MessageKind | None = None,
     ) -> int:
-        """Start a consumer. It replaces an older consumer with the same client and name, at any
-        server."""
+        """Start a consumer, and return its number.
+
+        It replaces an older consumer with the same client and name, at any server.
+        """
         reader = await self._manager.open(queue, client)
         number = self._dispatch.consume(
             reader.key,
@@ -662,7 +673,7 @@ class RabbitEngine:
         self._dispatch.wake()
 
     def resume(self, sink: EngineSink) -> None:
-        """Go on delivering: the buffer of the sink's connection has drained."""
+        """Resume deliveries to a client whose connection's send buffer has drained."""
         self._dispatch.resume(sink.owner)
 
     async def cancel(self, consumer: int, *, release: bool = False) -> None:
@@ -714,13 +725,13 @@ class RabbitEngine:
         return await self._payloads.read(owner, tag, chunk)
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
-        """Deliver an unacked 1.x message again, or ask the servers that may hold it."""
+        """Redeliver an unacked 1.x message. If it isn't here, ask the other servers to do that."""
         return self._v1.resend(client, batch_id)
 
     # --- settling -----------------------------------------------------------------------------
 
     def ack(self, owner: object, tag: int, bits: Bitmap | None) -> Awaitable[None]:
-        """Acknowledge messages. A crash before the whole batch is settled may duplicate them."""
+        """Acknowledge messages. A crash before their whole batch is settled may redeliver them."""
         return self._settlements.ack(owner, tag, bits)
 
     def nack(
@@ -750,8 +761,10 @@ class RabbitEngine:
     # --- operators ----------------------------------------------------------------------------
 
     async def purge(self, queue: str) -> int:
-        """Remove all waiting messages, and return their number. A batch in RabbitMQ counts
-        as one."""
+        """Remove a queue's waiting messages, and return their number.
+
+        A batch that waits in RabbitMQ counts as one message.
+        """
         return await self._admin.purge(queue)
 
     async def peek(
@@ -773,17 +786,21 @@ class RabbitEngine:
     async def redrive_dead(
         self, queue: str, broker_id: int, check: RedriveCheck | None = None
     ) -> None:
-        """Move one dead letter back. The rest of its batch goes to the end of the dead-letter
-        queue."""
+        """Move one dead letter back to its original queue.
+
+        The rest of its batch goes to the end of the dead-letter queue.
+        """
         await self._admin.redrive_dead(queue, broker_id, check)
 
     async def drop_dead(self, queue: str, broker_id: int) -> None:
-        """Delete one dead letter. The rest of its batch goes to the end of the
-        dead-letter queue."""
+        """Delete one dead letter.
+
+        The rest of its batch goes to the end of the dead-letter queue.
+        """
         await self._admin.drop_dead(queue, broker_id)
 
     def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
-        """Return nothing: the batches are in RabbitMQ."""
+        """Return an empty list, because the waiting batches are in RabbitMQ."""
         return []
 
     # --- monitoring ---------------------------------------------------------------------------
@@ -798,11 +815,13 @@ class RabbitEngine:
         self._publisher.on_low_water(callback)
 
     def on_failure(self, callback: Callable[[Exception], None]) -> None:
-        """Do nothing: the engine waits for a lost cluster, and never fails."""
+        """Do nothing. If the cluster is unreachable, this engine waits instead of failing."""
 
     def on_event(self, callback: Event, *, published: bool = True) -> None:
         """Call `callback` for each event of a batch, see `Engine.on_event`."""
-        del published  # reporting publishes always is cheap compared with RabbitMQ's work
+        # Publishes are reported even if the caller doesn't need them. That costs little compared
+        # with RabbitMQ's work.
+        del published
         self._store.events.append(callback)
 
     def tell_servers(self, group: str) -> None:
@@ -810,7 +829,10 @@ class RabbitEngine:
         self._notices.send(GROUP + group)
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` with the name of each group that changes, or with "" if any may have."""
+        """Call `callback` with the name of each group that changes.
+
+        It gets "" if any group may have changed unnoticed.
+        """
         self._on_group_change.append(callback)
 
     def on_loss(self, callback: Callable[[str], None]) -> None:
@@ -827,7 +849,7 @@ class RabbitEngine:
 
     @property
     def sync_times(self) -> Histogram | None:
-        """Always None, because RabbitMQ does the syncing."""
+        """Always None, because this server syncs no messages to disk: RabbitMQ does."""
         return None
 
     def unavailable(self) -> str | None:
@@ -837,8 +859,10 @@ class RabbitEngine:
         return "RabbitMQ has an alarm and accepts no messages" if self._writing.blocked() else None
 
     def outage(self) -> str | None:
-        """Return why this server is cut off from RabbitMQ, or None unless that has lasted
-        a while."""
+        """Return why this server is cut off from RabbitMQ, or None if it is not.
+
+        A brief loss of the connection doesn't count.
+        """
         return self._health.outage
 
     async def lacks_catalog_alone(self) -> bool:
@@ -846,11 +870,11 @@ class RabbitEngine:
         return await self._health.lacks_catalog_alone()
 
     def journal_id(self) -> str:
-        """Return no id: the messages are in RabbitMQ."""
+        """Return "", because this engine has no journal."""
         return ""
 
     def disk(self) -> Disk | None:
-        """Return None: the disks are RabbitMQ's."""
+        """Return None, because this engine stores no messages on a local disk."""
         return None
 
     def stats(self) -> dict[str, int | float | str]:

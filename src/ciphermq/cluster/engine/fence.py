@@ -1,4 +1,4 @@
-"""Refuses batches for a queue that is being deleted because it is empty.
+"""Makes all servers refuse batches for a queue while it is being deleted with ``if_empty``.
 
 If a queue is deleted while a message is on its way there, RabbitMQ confirms the message but stores
 it nowhere. So the deleting server first notifies all servers. Until the deletion has finished, they
@@ -21,20 +21,26 @@ from ciphermq.errors import Unavailable
 
 _BEGINS: Final = "deletion begins "
 _ENDS: Final = "deletion ends "
-"""The prefix of the notice that ends a deletion. The outcome and the queue's name follow."""
+"""The prefix of the notice that tells all servers that a deletion has ended. The deletion's outcome
+and the queue's name follow.
+"""
 _FENCE_TIMEOUT: Final = 60.0
-"""Seconds after which a queue accepts batches again, in case the deleting server has crashed. This
-is longer than the timeouts of a deletion's notice and probe together."""
+"""Seconds after which servers accept batches for a queue again even if they haven't heard that its
+deletion has ended. The deleting server may have crashed. A deletion's own timeouts, for announcing
+it and for checking the queue, add up to less than this.
+"""
 _NOTICE_TIMEOUT: Final = 5.0
-"""Seconds to wait until the notice of a deletion is confirmed. During an alarm RabbitMQ accepts no
-notice, but going on is safe, because it accepts no batch either."""
+"""Seconds to wait for RabbitMQ to confirm the notice that announces a deletion. During a memory or
+disk alarm, RabbitMQ doesn't accept the notice. It is still safe to go on with the deletion then,
+because RabbitMQ accepts no batches either.
+"""
 _OUTCOME_TTL: Final = 600.0
 """Seconds for which a deletion's outcome is remembered. This is longer than a publish waits for its
 confirm."""
 
 
 class DeletionOutcome(StrEnum):
-    """The fate of the batches that RabbitMQ confirmed during a deletion."""
+    """What has happened to the batches that RabbitMQ confirmed during a queue's deletion."""
 
     KEPT = "kept"
     """The queue was not deleted, and holds all of these batches."""
@@ -91,7 +97,8 @@ class DeletionFence:
         return deletion
 
     def _end(self, name: str, outcome: DeletionOutcome) -> None:
-        # Our own notice, which `around` has handled already.
+        # A server also receives its own notices. If this notice is ours, `around` has already ended
+        # the deletion.
         if (deletion := self._running.pop(name, None)) is None:
             return
         deletion.ended.set()
@@ -116,8 +123,9 @@ class DeletionFence:
                 raise _send_again(name)
 
     async def check_confirm(self, queues: Sequence[str], since: float, *, needs_all: bool) -> None:
-        """Wait for deletions of `queues`, and raise `Unavailable` if one may have lost a confirmed
-        batch.
+        """Check that a batch that RabbitMQ has confirmed was not lost in a queue's deletion.
+
+        Wait for any deletions of `queues` to end, and raise `Unavailable` if the batch may be lost.
 
         `since` is when the batch was published, by `time.monotonic`. `needs_all` says that the
         sender named the queues, so each must have the batch. A batch sent through an exchange needs

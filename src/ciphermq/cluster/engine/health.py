@@ -16,7 +16,7 @@ from ciphermq.errors import ClusterError, Refused
 
 _CHECK_INTERVAL: Final = 0.5
 _CATALOG: Final = "catalog"
-"""The subject of the roll call that asks which servers can use PostgreSQL."""
+"""The subject of the question, put to all servers, whether they can use PostgreSQL."""
 _ALARM_PROBE: Final = "alarm probe"
 """A notice that all servers ignore. It is published only to find out whether RabbitMQ has an alarm.
 """
@@ -45,17 +45,20 @@ class ServerHealth:
         self._roll_call = roll_call
         self._has_catalog = has_catalog
         self.outage: str | None = None
-        """Why this server is cut off from RabbitMQ, or None unless that has lasted a while."""
+        """Why this server is cut off from RabbitMQ, or None if it is not. A brief loss of the
+        connection doesn't count.
+        """
         roll_call.subjects[_CATALOG] = self._answer
 
     async def watch_connections(self) -> None:
-        """Keep `outage` current, until cancelled."""
+        """Regularly check the connections to RabbitMQ and update `outage`, until cancelled."""
         while True:
             outage = self._find_outage()
             if outage is not None and self.outage is None:
-                # An outage disconnects the clients, so abort the readers' connections first.
-                # Otherwise the readers would cancel their consumers, and then publish copies of
-                # batches that RabbitMQ has already requeued.
+                # Reporting an outage disconnects the clients. Abort the connections that carry
+                # deliveries before that. Otherwise their consumers would be cancelled along with
+                # the clients, and the server would then publish copies of batches that RabbitMQ has
+                # already requeued.
                 for connection in self._pool.in_use():
                     connection.leave()
                 await asyncio.sleep(_CHECK_INTERVAL)
@@ -63,10 +66,11 @@ class ServerHealth:
             await asyncio.sleep(_CHECK_INTERVAL)
 
     def _find_outage(self) -> str | None:
-        """Return the reason if the connections for any one purpose are all cut off, or else None.
+        """Return why this server is cut off from RabbitMQ, or None if it is not.
 
-        One purpose is enough, because a firewall or a changed password may block only new
-        connections.
+        The server has separate connections for declaring, publishing and consuming. It is cut off
+        if all connections of any one kind are. The other kinds may still work, because a firewall
+        or a changed password may block only new connections.
         """
         for connections in ([self._reading], [self._writing], self._pool.in_use()):
             if connections and all(each.is_cut_off() for each in connections):
@@ -74,8 +78,10 @@ class ServerHealth:
         return None
 
     async def keep_connecting(self) -> None:
-        """Retry failed connections until cancelled. Without clients, nothing else would
-        retry them."""
+        """Keep retrying failed connections to RabbitMQ, until cancelled.
+
+        If the server has no clients, nothing else would retry them.
+        """
         while True:
             await asyncio.sleep(_CHECK_INTERVAL)
             for connection in (self._writing, self._reading, *self._pool.in_use()):
@@ -84,7 +90,7 @@ class ServerHealth:
                         await connection.open()
 
     async def log_alarms(self) -> None:
-        """Log the start and the end of each alarm, until cancelled."""
+        """Log the start and the end of each memory or disk alarm in RabbitMQ, until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(_CHECK_INTERVAL)

@@ -41,7 +41,7 @@ from ciphermq.server.engine.interface import Published, PublishRequest
 
 _MAX_ROUTES: Final = 10_000
 _RETRYABLE: Final = (QueueFull, Unavailable)
-"""Refusals after which a client sends the batch again."""
+"""The errors after which a client sends its batch again."""
 
 _Key = tuple[str, bytes]
 """A client and the id of its batch."""
@@ -63,8 +63,10 @@ class ClientIngress:
         clock: BrokerClock,
         on_published: Callable[[Header], None],
     ) -> None:
-        """Connect to the engine's other parts. `on_published` is called for each
-        confirmed batch."""
+        """Connect to the engine's other parts.
+
+        `on_published` is called for each batch that RabbitMQ has confirmed.
+        """
         self._broker = broker
         self._topology = topology
         self._repair = repair
@@ -83,11 +85,13 @@ class ClientIngress:
         client, with their reasons."""
         self._sends = 0
         self._last_confirmed: dict[tuple[str, ...], tuple[int, str]] = {}
-        """For each route in `_last`, the sequence number and the id of its latest confirmed batch.
+        """For each route in `_last`, the number of the latest publish that RabbitMQ has confirmed,
+        and that batch's id.
         """
         self._last: dict[tuple[str, ...], str] = {}
-        """The id of the last batch on each route. A route is a client followed by the queues that
-        it sends to."""
+        """The id of the last batch that was published on each route. A route here is a tuple of the
+        client's name and the names of the queues that the batch goes to.
+        """
         self._lookup_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """A lock for each client, held while the queues for one of its batches are looked up."""
         self._stopping = False
@@ -97,8 +101,7 @@ class ClientIngress:
         return len(self._running)
 
     def deduplicate_with(self, key: bytes) -> None:
-        """Use another engine's fingerprint key, so that duplicates of its batches
-        are recognised."""
+        """Hash batches with the former engine's `key`, to recognise duplicates of its batches."""
         self._fingerprint = Fingerprints(key).of
 
     async def stop(self) -> None:
@@ -129,8 +132,8 @@ class ClientIngress:
         def done(_: object) -> None:
             queues = self._refused.get(key)
             if queues and not task.cancelled() and isinstance(task.exception(), _RETRYABLE):
-                # Again, because more batches may have arrived before the client's session learnt of
-                # the refusal.
+                # `_send` has already refused the client's later batches. Do it again, because more
+                # batches may have arrived before the client's session learnt of the refusal.
                 self._refuse_later_batches(key, queues)
             self._refused.pop(key, None)
             del self._running[key]
@@ -183,8 +186,10 @@ class ClientIngress:
     async def _repair_route(
         self, publish: PublishRequest, names: list[str], error: Refused
     ) -> NoReturn:
-        """Redeclare what RabbitMQ lacks of a batch's route, and raise so that the
-        client resends."""
+        """Declare again the parts of a batch's route that RabbitMQ has lost.
+
+        Then raise an error that makes the client resend the batch.
+        """
         header = publish.header
         self._refuse_later_batches(
             (publish.client, header.batch_id), dict.fromkeys(names, str(error))
@@ -198,8 +203,8 @@ class ClientIngress:
     ) -> None:
         """Publish a batch that has no delay."""
         client, header = publish.client, publish.header
-        # A batch without an exchange and a routing key goes to its receivers' inboxes, which must
-        # be listed by name.
+        # A batch without an exchange and a routing key goes to each receiver's own queue. RabbitMQ
+        # can't work out those queues, so the message must name them.
         exactly = exactly or (not header.exchange and not header.routing_key)
         exactly |= is_costly(self._broker.topology.exchange(header.exchange), header.routing_key)
         if exactly:
@@ -244,8 +249,9 @@ class ClientIngress:
         except Refused as error:
             if isinstance(error, _RETRYABLE):
                 self._refuse_later_batches(key, dict.fromkeys(names, str(error)))
-            # The client will resend this batch, perhaps after some earlier ones. Those must not
-            # name this batch as their predecessor, but must still follow the last confirmed batch.
+            # Each batch names the previous batch on its route, so that readers can restore the
+            # order. The client will resend this refused batch, perhaps after some earlier ones.
+            # Those must name the last confirmed batch as their predecessor, not this one.
             if route in self._last:
                 earlier, confirmed = self._last_confirmed.get(route, (0, ""))
                 self._last[route] = confirmed if earlier < number else ""
@@ -254,8 +260,10 @@ class ClientIngress:
             self._last_confirmed[route] = number, batch
 
     def _refuse_later_batches(self, key: _Key, queues: dict[str, str]) -> None:
-        """Refuse the client's later batches to `queues`, so that none overtakes the refused batch
-        `key`."""
+        """Refuse the client's batches for `queues` that arrived after the refused batch `key`.
+
+        Otherwise they could overtake that batch before the client has resent it.
+        """
         for each in dropwhile(key.__ne__, self._running):
             if each[0] == key[0]:
                 self._refused.setdefault(each, {}).update(queues)
@@ -268,8 +276,9 @@ class ClientIngress:
 
     async def _targets(self, client: str, header: Header) -> tuple[Queue, ...]:
         """Return the queues that a batch goes to, including queues declared at other servers."""
-        # Without the lock, a later batch could profit from this look-up at once, and overtake the
-        # batches that still wait for their own.
+        # A batch may have to wait here while we load unknown queues from PostgreSQL. The lock makes
+        # the client's later batches wait too. Without it, a later batch could find the queues
+        # already loaded, and overtake batches that are still waiting.
         async with self._lookup_locks.setdefault(client, asyncio.Lock()):
             with suppress(NotFound, Unroutable):
                 return self._broker.targets(header)
@@ -284,8 +293,10 @@ class ClientIngress:
 
 
 def _route_of(header: Header) -> str:
-    """Return a placeholder for a batch's queues while they are unknown. No queue has such
-    a name."""
+    """Return a name that stands for a batch's queues while they are still unknown.
+
+    No real queue can have this name.
+    """
     return f"{header.exchange}\0{header.routing_key}"
 
 

@@ -1,12 +1,12 @@
 """Tells every server that RabbitMQ has lost a queue, so that senders learn of it.
 
-Each server includes the id of the last loss in its store id, and makes its clients reconnect when
-it changes. Relays then resend all messages that have no receipt, as they do when a single broker
-has lost its data.
+Each loss gets a random id. A server includes the last loss's id in the store id that it reports to
+its clients, and makes them reconnect when it changes. Each Outbox's relay then resends all messages
+that have no receipt, as it does when a single broker has lost its data.
 
-Servers poll the catalog for losses instead of sending notices, for two reasons. A notice would not
-get through during a RabbitMQ alarm. And polling merges the queues that are repaired together into
-one loss.
+Servers poll PostgreSQL for losses instead of notifying each other through RabbitMQ, for two
+reasons. A notice would not get through during a RabbitMQ alarm. And with polling, several queues
+that are repaired together count as one loss.
 """
 
 from __future__ import annotations
@@ -24,12 +24,13 @@ _POLL_INTERVAL: Final = 2.0
 
 
 class QueueLosses:
-    """Records the queue losses that this server finds, and reports the losses found by
-    any server."""
+    """Records the lost queues that this server finds, and learns of those that others find."""
 
     def __init__(self, shared: PostgresLosses) -> None:
         self.callbacks: list[Callable[[str], None]] = []
-        """See `Engine.on_loss`."""
+        """The functions to call with the loss's id when RabbitMQ has lost a queue. See
+        `Engine.on_loss`.
+        """
         self._shared = shared
         self._last = ""
         self._noted = 0
@@ -37,27 +38,30 @@ class QueueLosses:
 
     def note(self, queue: str) -> None:
         """Note that a queue was missing from RabbitMQ, and has been declared again."""
-        # Ignore dead-letter and reply queues, because resending would not restore their messages.
+        # A loss makes senders resend their messages. That would not restore the messages of a
+        # dead-letter queue or a reply queue, so ignore those queues.
         if not (queue.startswith(DEAD_PREFIX) or reply_queue_owner(queue)):
             self._noted += 1
 
     async def record(self) -> None:
-        """Store the noted losses in the catalog. If the catalog fails, the next call
-        tries again."""
+        """Store in PostgreSQL that queues were lost, if any were since the last call.
+
+        If PostgreSQL fails, the next call tries again.
+        """
         if (noted := self._noted) > self._recorded:
             with suppress(CatalogError):
                 await self._shared.add()
                 self._recorded = noted
 
     async def read(self) -> None:
-        """Report a loss that is new to this server. Raises `CatalogError`."""
+        """Call the callbacks if PostgreSQL has a new loss of a queue. Raises `CatalogError`."""
         if (last := await self._shared.last()) != self._last:
             self._last = last
             for callback in self.callbacks:
                 callback(last)
 
     async def watch(self) -> None:
-        """Record and read regularly, until cancelled."""
+        """Regularly store this server's lost queues and check for others', until cancelled."""
         while True:
             await asyncio.sleep(_POLL_INTERVAL)
             await self.record()

@@ -24,18 +24,21 @@ _TIMEOUT: Final = 30.0
 """Timeout of a whole request, in seconds. A busy node takes many seconds to list thousands of
 queues."""
 _MAX_ANSWER: Final = 64 * MIB
-"""The most bytes in an answer. This allows about 1 KiB for each of `max_queues` queues, and bounds
-the memory used if the URL is wrong."""
+"""The maximum size of an answer from the management API, in bytes. It allows about 1 KiB for each
+of `max_queues` queues, and bounds the memory used if the URL points to something else.
+"""
 
 
 class ManagementApi:
-    """A read-only client. It connects for each request, so it has nothing to close."""
+    """A read-only client of RabbitMQ's management API. It connects anew for each request."""
 
     def __init__(
         self, urls: Sequence[str], vhost: str, user: str, password: str, tls: ssl.SSLContext
     ) -> None:
-        """Prepare requests to the nodes at `urls`, given without ``/api``. `tls` verifies the
-        nodes."""
+        """Prepare requests to the nodes at `urls`, which must not include ``/api``.
+
+        `tls` is the context for HTTPS.
+        """
         self._urls = list(urls)
         self._vhost = vhost
         self._user = user
@@ -43,10 +46,10 @@ class ManagementApi:
         self._tls = tls
 
     async def read(self, resource: str, kind: type[T], columns: Sequence[str] = ()) -> list[T]:
-        """Return the virtual host's `resource`, such as "policies", from the first node that
-        answers.
+        """Return the virtual host's `resource`, such as "policies".
 
-        Raises `ClusterError` with each node's reason.
+        The nodes are tried in turn. If none answers, `ClusterError` is raised with each node's
+        reason.
         """
         reasons = []
         for url in list(self._urls):
@@ -58,7 +61,7 @@ class ManagementApi:
             except UNDECODABLE:
                 reasons.append(f"{url}: the answer is not a list of {resource}")
             else:
-                # Try this node first next time, instead of waiting for a dead one.
+                # Try this node first next time, to avoid waiting for a dead node again.
                 self._urls.sort(key=url.__ne__)
                 return found
         raise ClusterError("; ".join(reasons))
@@ -101,7 +104,10 @@ class ManagementApi:
         return bytes(body)
 
     def _explain(self, status: int) -> str:
-        """Explain an HTTP status. The answer's own text is left out: it may quote the request."""
+        """Explain an HTTP error status.
+
+        The answer's own text is left out, because it may quote the request.
+        """
         if status in {httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN}:
             return (
                 f"HTTP {status}: user {self._user!r} needs the right password, permissions in the "

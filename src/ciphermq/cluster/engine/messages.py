@@ -1,4 +1,4 @@
-"""How a batch becomes a message of RabbitMQ, and back.
+"""Converts between a sealed batch with its state and an AMQP message in RabbitMQ.
 
 The message's body is the sealed batch. All its metadata is in one header, as JSON,
 so that a person can read it on RabbitMQ's management page.
@@ -28,24 +28,27 @@ from ciphermq.server.engine.interface import PublishRequest
 
 HEADER: Final = "ciphermq"
 _MOVED: Final = "ciphermq-moved"
-"""The header that marks a copy, or a batch that came from another engine. A client may have
-received such a batch before."""
+"""The AMQP header that marks a batch that a client may have received before, although RabbitMQ
+doesn't flag it as redelivered. Such a batch is a republished copy, or was moved here from a
+journal.
+"""
 _AFTER: Final = "ciphermq-after"
 """The header with the id of the previous batch that the same sender sent to the same queues."""
 _TO: Final = "ciphermq-to"
 """The header with the queues to which a delayed batch goes when it is due."""
 _PERSISTENT: Final = 2
 _MAX_EXPIRATION_MS: Final = 315_360_000_000
-"""The longest expiration that RabbitMQ accepts: ten years. For a longer one, it would close the
-channel that all senders share. A batch that lives longer gets no expiration, and its expiry is
-checked when a server reads it."""
+"""The longest message expiration that RabbitMQ accepts: ten years. Given a longer one, RabbitMQ
+would close the channel that all senders share. So a batch that lives longer is published without an
+expiration, and a server checks its expiry when it reads the batch.
+"""
 _ROUTES: Final = frozenset({"CC", "BCC"})
 
 
 class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The state of a batch in a queue, stored in a header so that the batch need not be parsed.
+    """A batch's metadata and delivery state, which travel in a header of its AMQP message.
 
-    Sets of messages are encoded bitmaps.
+    The header spares a server from parsing the batch. Each set of messages is an encoded bitmap.
     """
 
     id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
@@ -59,14 +62,20 @@ class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
     placed_ms: int = 0
     """When the batch entered its queue, or 0 if that was when it was published."""
     tries: dict[int, bytes] = {}
-    """For each number of failed delivery attempts, the bitmap of the messages that have it."""
+    """The messages that have failed, by their number of failed delivery attempts. Each value is a
+    bitmap.
+    """
     losses: dict[int, bytes] = {}
-    """For each number of consumer crashes, the bitmap of the messages that have it."""
+    """The messages that a consumer held when it crashed, by their number of such crashes. Each
+    value is a bitmap.
+    """
     dead: DeadInfo | None = None
     due_ms: int = 0
     """When the batch's messages may be delivered, or 0 for at once."""
     backs_off: bool = False
-    """Whether `due_ms` is the end of a back-off, rather than of a delay that the sender chose."""
+    """Whether `due_ms` is the end of a delay before a retry, rather than of a delay that the sender
+    chose.
+    """
 
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -90,8 +99,8 @@ def published(request: PublishRequest, now: int) -> BatchState:
 def state_of(entry: QueueEntry, offset_ms: int = 0) -> BatchState:
     """Return the present state of a batch that a server has in memory.
 
-    `offset_ms` is the time of day minus the steady clock's time. It converts the end of a back-off,
-    which is kept in steady time.
+    The server keeps the end of a retry delay on its monotonic clock, but the state needs a time of
+    day. `offset_ms` is the difference: the time of day minus the monotonic time.
     """
     batch, history = entry.batch, entry.history
     parked = entry.queue.parked.get(entry, {})
@@ -157,7 +166,7 @@ def _decoded(encoded: dict[int, bytes], count: int) -> Levels:
 
 
 def stored_fields(state: BatchState, size: int) -> tuple[int, str, str, int, int, int]:
-    """Return the fields of a `StoredBatch` that follow its seq."""
+    """Return the arguments for a `StoredBatch`, except its first one, the sequence number."""
     return (
         int(state.id, 16),
         state.sender,
@@ -227,7 +236,7 @@ def bound_for(found: Basic.Properties) -> list[str]:
 
 
 def foreign_properties(found: Basic.Properties, message_id: str) -> Basic.Properties:
-    """Return the properties for storing another program's message.
+    """Return the AMQP properties with which to republish a message from another program.
 
     Properties that would make RabbitMQ reroute, expire or refuse it are left out. So are headers
     that can be read but not written: text that isn't UTF-8, or a double that fits no float.
@@ -263,8 +272,10 @@ def expired_in(found: Basic.Properties) -> str:
 
 
 def read(found: Basic.Properties) -> BatchState | None:
-    """Return the batch state in a message's properties, or None if no server published
-    the message."""
+    """Return the batch's state from a message's properties, or None if there is none.
+
+    A message without a valid state was not published by a CipherMQ server.
+    """
     text = (found.headers or {}).get(HEADER)
     if not isinstance(text, str | bytes):
         return None

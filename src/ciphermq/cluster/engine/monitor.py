@@ -1,4 +1,4 @@
-"""Reports RabbitMQ's harmful policies and its backlog in the log, the metrics and the page."""
+"""Reports RabbitMQ's harmful policies and backlog in the log, the metrics and the web page."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ POLICIES_NOT_CHECKED: Final = (
 POLICIES_UNREADABLE: Final = "RabbitMQ's policies can't be read, so a harmful one goes unnoticed"
 
 _POLICY_INTERVAL: Final = 30.0
-"""Seconds between two checks of the policies. A check takes only two small requests, unless it
-finds a harmful policy."""
+"""Seconds between two checks for RabbitMQ policies that could lose, misroute or hold up messages. A
+check takes only two small requests, unless it finds such a policy.
+"""
 
 _log = get_logger("engine")
 
@@ -43,7 +44,8 @@ class RabbitMonitor:
         `stats` returns the engine's statistics. `api` is None if the management API is not
         configured.
 
-        `catalog_identity` is only called after the catalog has started.
+        `catalog_identity` returns the id of the shared database. It is called only after the
+        catalog has started.
         """
         self._stats = stats
         self._backlog = backlog
@@ -53,13 +55,13 @@ class RabbitMonitor:
         self._checked = False
         self._failure: str | None = None
         self._logged: dict[tuple[str, str, str, bool], float] = {}
-        """When each hazard was last logged."""
+        """When each harmful key of a RabbitMQ policy was last logged."""
 
     @property
     def cluster_id(self) -> str:
-        """An id that all servers of the cluster share: the end of the catalog's identity.
+        """An id that all servers of the cluster share, taken from the id of their database.
 
-        RabbitMQ's address can't serve, because servers may know it by different addresses.
+        RabbitMQ's address would not do, because servers may know RabbitMQ by different addresses.
         """
         return self._catalog_identity()[-8:]
 
@@ -68,12 +70,15 @@ class RabbitMonitor:
         return self._backlog.batches(queue)
 
     def warnings(self) -> list[str]:
-        """Return a sentence for each harmful or unreadable policy, and each fault of the engine."""
+        """Return a warning for each harmful RabbitMQ policy and each fault of the engine.
+
+        There is also a warning if the policies can't be read.
+        """
         failure = [] if self._failure is None else [f"{POLICIES_UNREADABLE}: {self._failure}"]
         return [*map(str, self._hazards), *failure, *_engine_warnings(self._stats())]
 
     def metrics(self) -> dict[str, Values]:
-        """Return the metrics about policies.
+        """Return the metrics about RabbitMQ's policies.
 
         There are none if the management API is not configured, or until the first check has
         finished.
@@ -88,7 +93,7 @@ class RabbitMonitor:
         }
 
     async def watch(self) -> None:
-        """Check the policies regularly, until cancelled."""
+        """Regularly check RabbitMQ for harmful policies, until cancelled."""
         if self._api is None:
             _log.info(POLICIES_NOT_CHECKED)
             return
@@ -97,11 +102,13 @@ class RabbitMonitor:
             await asyncio.sleep(_POLICY_INTERVAL)
 
     async def _check(self, api: ManagementApi) -> None:
-        """Read the policies. If that fails, the known hazards are kept, so that their alerts stay
-        on."""
+        """Read RabbitMQ's policies, and log the harmful ones.
+
+        If reading fails, the previous findings are kept, so that their alerts stay on.
+        """
         try:
             self._hazards = await read_hazards(api, self._hazards)
-        except Exception as error:  # noqa: BLE001  (a watcher that died would report all as well)
+        except Exception as error:  # noqa: BLE001  (if this task died, all would seem well)
             expected = isinstance(error, ClusterError)
             reason = str(error) if expected else type(error).__name__
             if reason != self._failure:
@@ -115,7 +122,7 @@ class RabbitMonitor:
         self._checked = True
 
     def _log_hazards(self) -> None:
-        """Log each hazard when it is new, when it comes into force, and every day."""
+        """Log each harmful policy when it is new, when it first affects a queue, and daily."""
         before, self._logged, now = self._logged, {}, time.monotonic()
         for hazard in self._hazards:
             key = *hazard.identity, bool(hazard.in_force)

@@ -1,4 +1,4 @@
-"""Checks names and patterns against a cluster's rules, which are stricter than one broker's."""
+"""Checks names and binding patterns against the stricter rules that apply in a cluster."""
 
 from __future__ import annotations
 
@@ -15,18 +15,21 @@ BUILT_IN: Final = frozenset({"amq.direct", "amq.fanout", "amq.topic"})
 """The exchanges that every virtual host has. Clients may declare them, and RabbitMQ never deletes
 them."""
 
-# RabbitMQ itself accepts any UTF-8 in a name, but the AMQP library doesn't. A server of an earlier
-# release that reads such a name from the catalog stops counting all queues.
+# RabbitMQ itself accepts any UTF-8 in a name, but the AMQP library accepts only these characters.
+# If a server of an earlier release found another name in the catalog, it would stop counting all
+# queues.
 _FORBIDDEN: Final = re.compile(r"[^A-Za-z0-9 _.:@#,/+-]")
 _MAX_EXCHANGE_NAME: Final = 127
 _MAX_HASHES: Final = 4
-"""The most ``#`` words in a pattern. RabbitMQ tries every way to divide a key's words among them,
-and does so on the channel that all senders share. Four of them and `_MAX_WORDS` words give a few
-thousand ways."""
+"""The most ``#`` wildcards in a topic binding's pattern. To match a routing key, RabbitMQ tries
+every way to divide the key's words among the wildcards, and that holds up the channel that all
+senders share. With four wildcards and a key of `_MAX_WORDS` words, there are a few thousand ways.
+"""
 _MAX_WORDS: Final = 16
 _MAX_LISTED: Final = 120_000
-"""The most bytes of queue names in a message's header. RabbitMQ closes the connection if a header
-exceeds its ``frame_max``, which is 128 KiB by default."""
+"""The most bytes of queue names that one AMQP message's header may list. RabbitMQ closes the
+connection if a header exceeds its ``frame_max``, which is 128 KiB by default.
+"""
 _LIST_OVERHEAD: Final = 5
 """Bytes that AMQP adds to each name in a list."""
 
@@ -51,7 +54,7 @@ def check_declaration(spec: QueueSpec | ExchangeSpec) -> None:
 
 
 def check_pattern(binding: Binding, exchange: ExchangeSpec) -> None:
-    """Raise `BadRequest` for a pattern whose matching would delay all senders."""
+    """Raise `BadRequest` for a topic pattern that is so slow to match that it delays senders."""
     hashes = binding.routing_key.split(".").count("#")
     if exchange.type is ExchangeType.TOPIC and hashes > _MAX_HASHES:
         raise BadRequest(
@@ -61,8 +64,10 @@ def check_pattern(binding: Binding, exchange: ExchangeSpec) -> None:
 
 
 def is_costly(exchange: ExchangeSpec | None, key: str) -> bool:
-    """Return whether RabbitMQ could be slow to route `key`, so that the server must route it
-    itself."""
+    """Return whether `key` has so many words that a topic exchange could be slow to route it.
+
+    The server then works out the queues itself, and names them in the message.
+    """
     is_topic = exchange is not None and exchange.type is ExchangeType.TOPIC
     return is_topic and key.count(".") >= _MAX_WORDS
 

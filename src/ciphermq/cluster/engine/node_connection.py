@@ -34,14 +34,16 @@ from ciphermq.server.engine.interface import Sealed
 HEARTBEAT: Final = 5  # limit
 """The AMQP heartbeat interval in seconds, the shortest that RabbitMQ recommends. If a server and a
 node lose contact, the node notices after two to three intervals, and requeues the server's
-messages. The server notices a little later, so its next consumer gets these messages in order."""
+messages. The server notices a little later. So the messages are back in the queue before the server
+consumes again, and keep their order.
+"""
 READ_TIMEOUT: Final = (HEARTBEAT + 1) * Connection.HEARTBEAT_GRACE_MULTIPLIER
 """Seconds without a byte from a node after which its connection counts as lost."""
 _ABORT_DELAY: Final = 0.05
 _HEAD: Final = struct.Struct(">BHI")
 """A frame's header: its type, channel and payload size. One more byte ends the frame."""
 _DELIVER: Final = struct.pack(">I", Basic.Deliver.index)
-"""The first bytes in the payload of a delivery's frame."""
+"""The first bytes in the payload of a Basic.Deliver frame."""
 _BLOCKED: Final = struct.pack(">I", pamqp.commands.Connection.Blocked.index)
 _UNBLOCKED: Final = struct.pack(">I", pamqp.commands.Connection.Unblocked.index)
 
@@ -61,7 +63,7 @@ class _PartialMessage:
 
 
 class NodeSocket(asyncio.StreamReaderProtocol):
-    """Gives deliveries to their consumers, and all other frames to aiormq."""
+    """Parses a node's frames: deliveries go straight to their consumers, the rest to aiormq."""
 
     def __init__(self, reader: asyncio.StreamReader, connection: NodeConnection) -> None:
         super().__init__(reader, loop=connection.loop)
@@ -109,7 +111,7 @@ class NodeSocket(asyncio.StreamReaderProtocol):
             if method == _DELIVER:
                 self._deliveries[channel] = _PartialMessage(channel, _read(data[:whole]))
                 return whole
-            if method == _BLOCKED:  # aiormq doesn't keep the reason
+            if method == _BLOCKED:  # keep the alarm's reason, which aiormq discards
                 self._connection.alarm = str(_read(data[:whole]).reason)
             elif method == _UNBLOCKED:
                 self._connection.alarm = None
@@ -121,7 +123,7 @@ class NodeSocket(asyncio.StreamReaderProtocol):
         part = data[: self._left]
         self._left -= len(part)
         if self._frame_delivery is None:
-            super().data_received(part)  # type: ignore[arg-type]  # it copies them
+            super().data_received(part)  # type: ignore[arg-type]  # asyncio copies it
             return len(part)
         delivery, carried = self._frame_delivery, part if self._left else part[:-1]
         delivery.parts.append(carried)
@@ -148,7 +150,10 @@ class NodeSocket(asyncio.StreamReaderProtocol):
 
 
 def _header(data: memoryview) -> ContentHeader:
-    """Decode a message's header. Drop the properties if another program wrote unreadable ones."""
+    """Decode a message's header frame. If its properties can't be decoded, drop them.
+
+    Only a message from another program can have such properties.
+    """
     header = ContentHeader()
     try:
         header.unmarshal(bytes(data))
@@ -219,11 +224,11 @@ class NodeConnection(Connection):
     async def close(self, exc: Any = asyncio.CancelledError, timeout: Any = None) -> None:  # noqa: ASYNC109
         """Close the connection, and raise `exc` in all callers that wait on it.
 
-        Two values from aiormq are replaced with a connection error. aiormq passes None if the peer
-        closed the connection between two frames, and the waiters would get a bare `Exception`. It
-        passes its reader's `CancelledError` if the node has been silent for too long, which would
-        silently end the waiters' tasks. During the login, a `CancelledError` is the caller's own
-        cancellation, and is kept.
+        aiormq itself calls this with two values of `exc` that we replace with a connection error.
+        It passes None if the peer closed the connection between two frames, and the waiting callers
+        would then get a bare `Exception`. It passes a `CancelledError` if the node has been silent
+        for too long, which would silently end the callers' tasks. During the login, a
+        `CancelledError` is the caller's own cancellation, and is kept.
         """
         if exc is None:
             exc = AMQPConnectionError("the connection was closed")
@@ -249,7 +254,7 @@ class NodeConnection(Connection):
     def publish(
         self, channel: Channel, body: Sealed, properties: Basic.Properties, exchange: str, key: str
     ) -> asyncio.Future[Any]:
-        """Publish a message with an id, on a channel with confirms.
+        """Publish a message on a channel with confirms. `properties` must have a message id.
 
         Return a future that behaves like `Channel.basic_publish`. It resolves with the confirm. It
         fails with `PublishError` if no queue gets the message, with `DeliveryError` if RabbitMQ
@@ -258,12 +263,14 @@ class NodeConnection(Connection):
         """
         if channel.is_closed or self._streams is None:
             raise ChannelInvalidStateError(f"{channel!r} closed")
-        # Encode before assigning a delivery tag. RabbitMQ never sees a message that fails to
-        # encode, so counting it would shift all later confirms.
+        # Encode the message before giving it a delivery tag. If encoding fails, RabbitMQ never sees
+        # the message. Had we counted it, all later confirms would be matched with the wrong
+        # messages.
         method = Basic.Publish(exchange=exchange, routing_key=key, mandatory=True)
         header = ContentHeader(body_size=len(body), properties=properties)
         begin, head = (pamqp.frame.marshal(each, channel.number) for each in (method, header))
-        # For an oversized frame, RabbitMQ would close the connection that all clients share.
+        # Refuse a header frame that is too large. RabbitMQ would close the connection, which all
+        # clients share.
         if 0 < (most := self.connection_tune.frame_max) < len(head):
             raise ResourceLimit(
                 f"the batch's header has {len(head)} bytes; RabbitMQ takes {most} at most "
@@ -283,7 +290,9 @@ class NodeConnection(Connection):
                 del channel.message_id_delivery_tag[message_id]
 
         confirmed.add_done_callback(forget)
-        if not self._streams[1].is_closing():  # otherwise the closing channel fails `confirmed`
+        # If the socket is closing, write nothing. The channel then closes too, and fails
+        # `confirmed`.
+        if not self._streams[1].is_closing():
             self._streams[1].writelines(frames)
         return confirmed
 

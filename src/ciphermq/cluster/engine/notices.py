@@ -1,7 +1,8 @@
-"""Notices between the servers of a cluster, such as about changes in their shared catalog.
+"""Broadcasts short texts, called notices, between the servers of a cluster.
 
-A notice is a message to a fanout exchange, to which each connected server binds a queue of its own.
-After a reconnect, a server reads the changes that it has missed from the catalog.
+A notice says, for example, that a queue has changed in the shared catalog. It is a message to a
+fanout exchange, to which each connected server binds a queue of its own. After a reconnect, a
+server reads the changes that it has missed from the catalog.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.errors import ClusterError, Refused, Unavailable
 
 EVERYTHING: Final = ""
-"""The notice that anything may have changed."""
+"""The notice that tells a server that anything in the catalog may have changed. A server also
+passes it to itself after a reconnect.
+"""
 EXCHANGES: Final = "exchanges"
 """The notice that exchanges or bindings have changed."""
 QUEUE: Final = "queue "
@@ -42,17 +45,19 @@ RESEND: Final = "resend "
 client's name and the message's id follow."""
 
 CHANGES: Final = "ciphermq.changes"
-"""The exchange of all notices."""
+"""The fanout exchange through which the servers broadcast notices to each other."""
 _RETRY_DELAY: Final = 0.5
 _CHECK_INTERVAL: Final = 5.0
-"""Seconds between two checks that the exchange, the queue and their binding still exist."""
+"""Seconds between two checks that the exchange for notices, this server's queue for them, and the
+binding between the two still exist.
+"""
 _WHAT: Final = "this server's queue for notices"
 
 _log = get_logger("engine")
 
 
 class ServerNotices:
-    """Sends and receives notices."""
+    """Broadcasts notices to the cluster's servers, and receives theirs."""
 
     def __init__(
         self,
@@ -60,8 +65,7 @@ class ServerNotices:
         publisher: ConfirmedPublisher,
         on_notice: Callable[[str], None],
     ) -> None:
-        """Prepare to listen. `on_notice` is called with every notice, including this
-        server's own."""
+        """Prepare to listen. `on_notice` gets every notice, including this server's own."""
         self._connection = connection
         self._publisher = publisher
         self._on_notice = on_notice
@@ -75,7 +79,8 @@ class ServerNotices:
     async def start(self) -> None:
         """Start listening for notices, and resume listening after each lost connection.
 
-        Raises `ClusterError`. The user needs RabbitMQ's configure, write and read permissions.
+        Raises `ClusterError`, for example if the RabbitMQ user lacks the configure, write or read
+        permission.
         """
         try:
             channel = await self._listen()
@@ -103,8 +108,9 @@ class ServerNotices:
             channel = await self._listen_again()
             self._on_notice(EVERYTHING)
             if was_removed:
-                # Another server may bind to the recreated exchange without noticing that it missed
-                # notices. So tell all servers to reload, once they have had time to bind.
+                # The exchange or our queue was deleted, and we have recreated it. Another server
+                # may simply bind to the new exchange, and never notice that it has missed notices.
+                # So tell all servers to reload the catalog, once they have had time to bind.
                 self._start(self._send(EVERYTHING, after=2 * _CHECK_INTERVAL))
 
     async def _watch(self, channel: Channel) -> bool:
@@ -145,8 +151,8 @@ class ServerNotices:
     def send(self, notice: str) -> None:
         """Notify all servers that are connected.
 
-        This doesn't wait for a confirm. RabbitMQ accepts no publishes during an alarm, and
-        operations on queues must still work then.
+        This doesn't wait for a confirm. RabbitMQ accepts no publishes during a memory or disk
+        alarm, and operations on queues must still work then.
         """
         self._start(self._send(notice))
 

@@ -40,9 +40,13 @@ class SendingOrder:
         self._channel_has_confirmed = False
         """Whether the current channel has confirmed any of this sender's messages."""
         self._unconfirmed: dict[int, bool] = {}
-        """For each unconfirmed message, whether it must be sent alone."""
+        """For each unconfirmed message, whether it may be sent only after all earlier messages have
+        been answered.
+        """
         self._unsent: dict[int, asyncio.Future[None] | None] = {}
-        """The messages still to be sent on the channel, with the futures that wake their tasks."""
+        """The messages that have yet to be sent on the current channel. Each has the future that
+        its task waits on, or None if the task is not waiting.
+        """
 
     def __len__(self) -> int:
         return len(self._unconfirmed)
@@ -77,7 +81,7 @@ class SendingOrder:
         return False
 
     def refused(self, number: int, channel: Channel) -> None:
-        """Make later messages wait for a refused one that will be retried."""
+        """Record that RabbitMQ has refused a message, so that later ones wait for its retry."""
         if channel is self._channel:
             self._send_again(number, *self._unsent)
 
@@ -90,7 +94,7 @@ class SendingOrder:
         return next(iter(self._unsent)) == number and (first or follows)
 
     def _wake(self) -> None:
-        """Wake the task of the next message, if it may go now."""
+        """Wake the task that publishes the next message, if that message may be sent now."""
         number = next(iter(self._unsent), None)
         waiting = None if number is None else self._unsent[number]
         if number is not None and waiting and not waiting.done() and self._is_next(number):
@@ -106,7 +110,7 @@ class SendingOrder:
 
 
 class _Held(NamedTuple, Generic[T]):
-    """A held-back batch, and when it arrived."""
+    """A batch that is held back until its sender's previous batch has arrived."""
 
     batch: T
     batch_id: str
@@ -116,21 +120,21 @@ class _Held(NamedTuple, Generic[T]):
 
 
 class ArrivalOrder(Generic[T]):
-    """Reorders the batches that arrive at one reader, so that each follows its predecessor."""
+    """Reorders the batches from one channel, so that each follows its sender's previous batch."""
 
     def __init__(self, before: Mapping[str, str] = _NOTHING) -> None:
-        """Start from `before`, which maps the ids of recently delivered batches to
-        their senders."""
+        """Start a reordering. `before` maps recently delivered batches' ids to their senders."""
         self.known = dict(before)
         """The sender of each batch that has been released for delivery, by batch id."""
         self._senders = set(before.values())
         self._held: dict[str, list[_Held[T]]] = {}
         """The held-back batches, by the id of the batch that each waits for."""
         self._older_came: dict[str, float] = {}
-        """For each sender, when a batch last arrived that was older than one of its held-back
-        batches."""
+        """For each sender that has held-back batches, the last time at which an older batch of that
+        sender arrived.
+        """
         self.watched = False
-        """Whether a timer is running for the held-back batches."""
+        """Whether a timer is running that releases the held-back batches if they wait too long."""
 
     def __len__(self) -> int:
         return sum(map(len, self._held.values()))
@@ -180,9 +184,12 @@ class ArrivalOrder(Generic[T]):
         return found
 
     def flush(self) -> list[T]:
-        """Remove and return all held-back batches in order of arrival, but each after its
-        predecessor."""
+        """Stop waiting for missing predecessors, and return all held-back batches.
+
+        A batch whose predecessor is also held back comes after that predecessor.
+        """
         here = set(self.held())
-        # Start with batches whose predecessor never came.
+        # Start with the batches whose predecessor never arrived. Each is followed by the chain of
+        # batches that wait for it.
         firsts = sorted(self._held, key=here.__contains__)
         return [each.batch for first in firsts for each in self._take_behind(first)]

@@ -1,7 +1,7 @@
 """Pauses and resumes a queue at all servers.
 
-Being paused is one of the queue's settings in PostgreSQL. A server that has learnt of the pause
-delivers nothing new. It also requeues the batches that it has prefetched, so that a purge can
+Whether a queue is paused is stored with its settings in PostgreSQL. A server that has learnt of the
+pause delivers nothing new. It also requeues the batches that it has prefetched, so that a purge can
 remove them.
 """
 
@@ -55,7 +55,7 @@ class QueuePausing:
             )
 
     async def resume(self, name: str) -> None:
-        """Let all servers deliver again. A server that is older or silent can't prevent that."""
+        """Let all servers deliver from a queue again, without waiting for them to confirm."""
         await self._topology.update_queue(name, {"paused": False})
 
     async def _answer(self, question: RollQuestion) -> dict[str, int]:
@@ -74,8 +74,9 @@ class QueuePausing:
     async def watch(self) -> None:
         """Regularly reread the settings of paused queues, until cancelled.
 
-        The notice of a resume can't be relied on. A paused queue can fill RabbitMQ's disk, and the
-        alarm then blocks the very notice that would end it.
+        A server can't rely on being notified when a queue is resumed. A paused queue can fill
+        RabbitMQ's disk, and the resulting alarm blocks all notices, including the one that would
+        resume the queue.
         """
         while True:
             await asyncio.sleep(_POLL_INTERVAL)

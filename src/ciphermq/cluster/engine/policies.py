@@ -25,7 +25,7 @@ from ciphermq.errors import ClusterError
 
 
 class PolicyEffect(StrEnum):
-    """The harm that a policy key can do to messages."""
+    """The kinds of harm that a setting in a RabbitMQ policy can do to messages."""
 
     LOSS = "loss"
     MISROUTING = "misrouting"
@@ -46,7 +46,8 @@ _FEDERATES: Final = _Harm(
     PolicyEffect.MISROUTING, "messages of another broker arrive without the servers' checks"
 )
 _QUEUE_HARMS: Final = {
-    # Even reject-publish-dlx is harmful, because a quorum queue treats it as drop-head.
+    # Only the value reject-publish is harmless. Even reject-publish-dlx is harmful, because a
+    # quorum queue treats it as drop-head.
     "overflow": _Harm(
         PolicyEffect.LOSS, "a full queue drops confirmed messages, and expired ones can be lost"
     ),
@@ -92,7 +93,9 @@ _NOT_FOR_QUORUM: Final = frozenset(
         "stream-max-segment-size-bytes",
     }
 )
-"""RabbitMQ applies no part of a policy to a quorum queue if it has one of these keys."""
+"""The policy keys that quorum queues don't support. If a policy has one of them, RabbitMQ applies
+no part of that policy to a quorum queue.
+"""
 _HARMLESS: Final = _NOT_FOR_QUORUM | {
     "consumer-disconnected-timeout",  # this key can only lower the value that a queue declares
     "dead-letter-strategy",  # the value that a queue declares overrides this key
@@ -126,8 +129,8 @@ class RabbitPolicy(msgspec.Struct, frozen=True, rename="kebab"):
 class PolicyTarget(msgspec.Struct, frozen=True):
     """A queue or an exchange, as the management API lists it.
 
-    RabbitMQ takes a queue's policies from its statistics, which are some seconds old. If there are
-    no statistics yet, it fills in at most `policy`.
+    RabbitMQ takes a queue's policy fields from its statistics, which are some seconds old. If there
+    are no statistics yet, it fills in at most the field `policy`.
     """
 
     name: str
@@ -135,12 +138,13 @@ class PolicyTarget(msgspec.Struct, frozen=True):
     policy: str | None = None
     operator_policy: str | None = None
     effective_policy_definition: dict[str, Any] | list[Any] | None = None
-    """The merged keys of both policies. Some versions of RabbitMQ give an empty list instead of an
-    empty object."""
+    """The keys that result from merging the policy and the operator policy. If there are none, some
+    versions of RabbitMQ give an empty list instead of an empty object.
+    """
 
 
 class PolicyHazard(NamedTuple):
-    """One harmful key of one policy."""
+    """A key in a RabbitMQ policy that can lose, misroute or hold up messages."""
 
     kind: str
     """``policy`` or ``operator_policy``."""
@@ -149,11 +153,11 @@ class PolicyHazard(NamedTuple):
     effect: PolicyEffect
     explanation: str
     in_force: tuple[str, ...] = ()
-    """The quorum queues and exchanges for which RabbitMQ reports the key as in force."""
+    """The names of the quorum queues and exchanges to which RabbitMQ currently applies the key."""
 
     @property
     def identity(self) -> tuple[str, str, str]:
-        """Kind, policy name and key: together they identify the hazard."""
+        """The policy's kind, its name and the key, which together identify this hazard."""
         return self.kind, self.policy.name, self.key
 
     def __str__(self) -> str:
@@ -175,8 +179,8 @@ async def read_hazards(
 ) -> list[PolicyHazard]:
     """Return the harmful keys of the virtual host's policies. Raises `ClusterError`.
 
-    `before` is the previous result. It supplies the places where each key is in force if RabbitMQ
-    can't list them now.
+    `before` is the previous result. If RabbitMQ can't list its queues and exchanges now, `before`
+    supplies the names of those that each key affects.
     """
     found = [
         *find_hazards("policy", await api.read("policies", RabbitPolicy)),
@@ -191,7 +195,8 @@ async def read_hazards(
     except ClusterError:  # a slow or failed listing must not hide the hazards already found
         known = {each.identity: each.in_force for each in before}
         return [each._replace(in_force=known.get(each.identity, ())) for each in found]
-    # The servers use none of RabbitMQ's own exchanges that a policy can affect.
+    # Leave out RabbitMQ's built-in exchanges. The servers use none of them that a policy can
+    # affect.
     exchanges = [each for each in exchanges if each.name and not each.name.startswith("amq.")]
     return [_with_expired(locate(each, queues, exchanges), before, queues) for each in found]
 
@@ -199,10 +204,10 @@ async def read_hazards(
 def _with_expired(
     hazard: PolicyHazard, before: Sequence[PolicyHazard], queues: Sequence[PolicyTarget]
 ) -> PolicyHazard:
-    """Keep an ``expires`` hazard in force for the queues that it has deleted.
+    """Keep reporting an ``expires`` policy as affecting the queues that it has just deleted.
 
-    Otherwise its alert would end at the very moment of the loss. A queue that was just declared
-    again has no statistics yet, and so shows no policy.
+    Otherwise its alert would end at the very moment when messages are lost. Such a queue is either
+    missing, or was just declared again and shows no policy until RabbitMQ has statistics for it.
     """
     if hazard.key != "expires" or hazard.in_force:
         return hazard
@@ -213,7 +218,10 @@ def _with_expired(
 
 
 def find_hazards(kind: str, policies: Sequence[RabbitPolicy]) -> list[PolicyHazard]:
-    """Return the harmful keys of policies of one `kind`, which compete by their priorities."""
+    """Return the harmful keys in `policies`, which must all be of one `kind`.
+
+    A policy is skipped if one of higher priority always overrides it.
+    """
     found: dict[tuple[str, str], PolicyHazard] = {}
     for harms, competing in (
         (_QUEUE_HARMS, [each for each in policies if _is_for_quorum_queues(each)]),
@@ -231,7 +239,7 @@ def find_hazards(kind: str, policies: Sequence[RabbitPolicy]) -> list[PolicyHaza
 def locate(
     hazard: PolicyHazard, queues: Sequence[PolicyTarget], exchanges: Sequence[PolicyTarget]
 ) -> PolicyHazard:
-    """Return the hazard with the queues and exchanges for which it is in force."""
+    """Return `hazard` with the names of the queues and exchanges that it currently affects."""
     key, unknown = hazard.key, hazard.effect is PolicyEffect.UNKNOWN
     targets = [
         *(each for each in queues if each.type == "quorum" and (unknown or key in _QUEUE_HARMS)),

@@ -1,4 +1,4 @@
-"""The connections on which readers have their channels."""
+"""A pool of connections to RabbitMQ, for the channels on which a server consumes queues."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOption
 from ciphermq.transport.address import HostPort
 
 MAX_CHANNELS: Final = 1000
-"""The most reader channels on one connection to RabbitMQ. This is well below RabbitMQ's limit,
-which also counts channels that are closing."""
+"""The most consuming channels that a server opens on one connection to RabbitMQ. This is well below
+RabbitMQ's limit, which also counts channels that are still closing.
+"""
 
 _COOL_DOWN: Final = 600.0
-"""Seconds for which readers avoid a node that did not deliver."""
+"""Seconds for which a server avoids consuming through a node that has failed to deliver waiting
+messages.
+"""
 
 
 class ConnectionPool:
-    """Opens as many connections as the readers' channels need.
+    """Opens as many connections to RabbitMQ as the channels for consuming need.
 
     RabbitMQ allows 2047 channels on a connection, unless its `channel_max` says otherwise. It
     closes a connection that opens more.
@@ -33,7 +36,7 @@ class ConnectionPool:
         return len(self._users)
 
     def in_use(self) -> list[ClusterConnection]:
-        """Return the connections that have readers."""
+        """Return the connections on which at least one queue is being read."""
         return [each for each, users in self._users.items() if users]
 
     def take(self) -> ClusterConnection:

@@ -24,25 +24,28 @@ from ciphermq.cluster.engine.connections import FAILURES
 from ciphermq.errors import Unavailable
 
 _TIMEOUT: Final = 20.0
-"""Seconds that a queue has to answer, which is enough for an election."""
+"""Seconds that a queue has to report its counts. This is long enough for it to elect a leader."""
 _POLL_INTERVAL: Final = 0.05
 _PREFETCH: Final = 2000
-"""The probe's prefetch: enough for all batches that can arrive in the milliseconds during which it
-consumes an empty queue."""
+"""The prefetch of the probe's consumer. The probe consumes from an empty queue for only
+milliseconds, and this is enough for all batches that can arrive in that time.
+"""
 
 
 class ExactCounts(NamedTuple):
-    """The counts that a queue's leader has reported, excluding the probe itself."""
+    """The counts that a queue's leader has reported, without the probe's own consumer."""
 
     batches: int
     """The number of batches that no consumer holds."""
     consumers: int
-    """Consumers that read the queue or hold unacked messages of it."""
+    """The number of consumers that read the queue or hold unacked messages from it."""
 
 
 class QueueProbe:
-    """One inspection of a queue. The messages that it receives are requeued when the channel is
-    closed."""
+    """Gets reliable counts of a quorum queue, by consuming from it if necessary.
+
+    Any messages that the probe receives are requeued when its channel is closed.
+    """
 
     def __init__(self, channel: Channel, name: str) -> None:
         self._channel = channel
@@ -54,8 +57,9 @@ class QueueProbe:
     async def counts(self) -> ExactCounts:
         """Return the queue's counts.
 
-        If RabbitMQ first answers two zeros, the probe starts consuming, and from then on receives
-        whatever arrives in the queue.
+        If RabbitMQ reports 0 messages and 0 consumers, the leader may just have been slow. The
+        probe then starts consuming, and asks again until the counts include it. From then on it
+        receives whatever arrives in the queue.
 
         Raises `Unavailable` if the queue doesn't answer, and passes on aiormq's errors.
         """
@@ -75,7 +79,7 @@ class QueueProbe:
             ) from None
 
     async def _join(self) -> None:
-        """Become a consumer of the queue, by a get or else by a subscription.
+        """Become a consumer of the queue: fetch a message, or subscribe if there is none.
 
         Both requests go through the queue's replicated log, so they wait for a leader.
         """
@@ -93,8 +97,10 @@ class QueueProbe:
         self.received.append(message)
 
     async def wait_for_deletion(self) -> None:
-        """Wait until the deletion ends the probe's consumer, by which time all messages have
-        arrived."""
+        """Wait until the queue's deletion cancels the probe's consumer.
+
+        By then, the probe has received every message that reached the queue.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(_TIMEOUT):
                 await self._ended.wait()
@@ -104,8 +110,8 @@ class QueueProbe:
 
         If the channel were only closed, RabbitMQ would keep counting the probe for a moment.
         """
-        # Don't cancel while holding messages. RabbitMQ would not requeue a cancelled consumer's
-        # messages if its node crashed.
+        # Don't cancel the consumer if it holds messages. If its node then crashed, RabbitMQ would
+        # not requeue a cancelled consumer's messages.
         if self._consumer is not None and not self.received and not self._ended.is_set():
             with suppress(*FAILURES):
                 async with asyncio.timeout(_TIMEOUT):

@@ -24,26 +24,30 @@ _TOO_LARGE: Final = re.compile(
 )
 _RETRY_DELAY: Final = 0.02
 _FAILOVER_TIMEOUT: Final = 2.0
-"""Seconds without a confirm after which another node is tried. An election takes less."""
+"""Seconds without a confirm from RabbitMQ after which the publisher tries another node. Electing a
+queue's leader takes less time.
+"""
 _FAILOVER_RESET: Final = 60.0
-"""Each failover doubles the failover timeout. This many seconds after the last failover, the
-timeout is reset."""
+"""Each failover to another node doubles the time that the publisher waits for a confirm. This many
+seconds after the last failover, that time is reset to `_FAILOVER_TIMEOUT`.
+"""
 _POLL_INTERVAL: Final = 0.25
 _ELECTION_TIMEOUT: Final = 3.0
-"""Seconds for which RabbitMQ may refuse messages because a queue has no leader."""
+"""Seconds for which we retry a refused message, in case its queue is only electing a leader."""
 _ELECTION_RETRY_DELAY: Final = 0.1
 _ALARM_RETRY_DELAY: Final = 0.1
 _MAX_ACCEPTED: Final = 10_000
 _MAX_FAILURES: Final = 3
-"""How many times a message is attempted while RabbitMQ keeps closing the channel over a failed
-precondition of some message."""
+"""How many times a message is published if RabbitMQ keeps closing the channel with
+PRECONDITION_FAILED. All senders share the channel, so the cause may be this message or another.
+"""
 _NO_EXCHANGE: Final = "NOT_FOUND - no exchange '{}'"
 
 _log = get_logger("engine")
 
 
 class _Unconfirmed:
-    """The number of unconfirmed messages on one route, and when RabbitMQ last answered one."""
+    """The number of unconfirmed messages for an exchange and key, and the last answer's time."""
 
     __slots__ = ("messages", "since")
 
@@ -99,8 +103,8 @@ class ConfirmedPublisher:
 
         `queues` is the number of queues that the message is routed to. `limited` says whether any
         of them can be full, or is None if that is unknown. `check` and `admit` are called before
-        each attempt, and can raise an error to prevent it. Pass `admit` only for a `limited`
-        message, because only then can no later message overtake while it is awaited.
+        each attempt, and can raise an error to prevent it. Pass `admit` only if `limited` is True.
+        Otherwise a later message could overtake this one while `admit` is awaited.
 
         Raises `Unroutable`, `QueueFull`, `Unavailable`, `NotFound` if the exchange is gone, or
         `ResourceLimit` if the message is too large. The error's `maybe_stored` says whether the
@@ -160,8 +164,8 @@ class ConfirmedPublisher:
         while True:
             self._check_size(body)
             if self._connection.blocked():
-                # Don't write during an alarm. The message would wait in a buffer, and be stored
-                # even after its timeout.
+                # Don't write while RabbitMQ has a memory or disk alarm. The message would wait in a
+                # buffer, and could be stored even after we had reported a timeout.
                 await asyncio.sleep(_ALARM_RETRY_DELAY)
                 continue
             channel = await self._open()
@@ -181,11 +185,13 @@ class ConfirmedPublisher:
                     f"RabbitMQ has no queue for exchange {exchange!r} and routing key {key!r}"
                 ) from error
             except DeliveryError as error:
-                # If one queue refuses, the others may still store it.
+                # RabbitMQ has refused the message. If it was routed to several queues, some of them
+                # may have stored it all the same.
                 outcome.maybe_stored = earlier or queues > 1
-                # A refusal may mean a full queue, or a queue without a leader if this is the
-                # channel's first message on the route. So retry during an election's time, unless
-                # the route has worked before.
+                # RabbitMQ refuses a message if a queue is full, or if a queue has no leader yet. We
+                # assume a full queue if this channel has published on the route before, or if the
+                # refusals outlast an election. Otherwise, and whenever no queue can be full, we
+                # retry.
                 now = asyncio.get_running_loop().time()
                 leaderless_until = leaderless_until or now + _ELECTION_TIMEOUT
                 if limited is not False and (way in self._accepted or now > leaderless_until):
@@ -225,14 +231,14 @@ class ConfirmedPublisher:
                 self._accepted.clear()
             return self._channel
 
-    # --- silent nodes -------------------------------------------------------------------------
+    # --- failing over from a node that doesn't confirm ----------------------------------------
 
     def _watch_node(self) -> None:
         if self._watch is None and self._waiting:
             self._watch = asyncio.get_running_loop().call_later(_POLL_INTERVAL, self._check_node)
 
     def _check_node(self) -> None:
-        """Fail over to another node if any route has had no answer for too long."""
+        """Fail over to another node if messages on any route have gone unconfirmed for too long."""
         self._watch = None
         now = asyncio.get_running_loop().time()
         if now - self._failed_over_at > _FAILOVER_RESET:
@@ -242,7 +248,8 @@ class ConfirmedPublisher:
         since = min((silence.since for silence in self._waiting.values()), default=now)
         if now - max(since, self._failed_over_at) > self._failover_timeout:
             _log.warning("RabbitMQ does not confirm a batch: trying another node")
-            # The node may not be at fault, so give the next node twice as long.
+            # The cluster as a whole may be slow, rather than this node. So give the next node twice
+            # as long.
             self._failed_over_at, self._failover_timeout = now, 2 * self._failover_timeout
             self._connection.leave()
         self._watch_node()
@@ -252,7 +259,8 @@ class ConfirmedPublisher:
 
         If the reason is a size limit, only record the limit for `_check_size`.
         """
-        # Match only the beginning of the text, because the rest has names that clients have chosen.
+        # Match only the beginning of RabbitMQ's text. The rest contains names that clients have
+        # chosen, which could imitate any words.
         if found := _TOO_LARGE.match(reason):
             self._largest = int(found[1])
         elif exchange and reason.startswith(_NO_EXCHANGE.format(exchange)):
@@ -289,7 +297,7 @@ class ConfirmedPublisher:
             asyncio.get_running_loop().call_soon(callback)
 
     def release(self, size: int) -> None:
-        """Subtract `size` from `pending_bytes`, and call the low-water callbacks that are due."""
+        """Subtract `size` from `pending_bytes`, and call the `on_low_water` callbacks now due."""
         self.pending_bytes -= size
         pending = self.pending_bytes
         ready = [callback for bound, callback in self._low_water_marks if pending <= bound]

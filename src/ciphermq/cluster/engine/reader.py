@@ -36,8 +36,9 @@ _MAX_PREFETCH_BYTES: Final = 32 * MIB
 """A reader's prefetch is limited to `_MAX_PREFETCH` batches, and to roughly this many bytes."""
 _MIN_PREFETCH: Final = 4
 _MAX_UNREADABLE: Final = 4096
-"""The most messages without an installed extension that a reader holds in memory, in order to reach
-the batches behind them."""
+"""The most 1.x messages that a reader holds unacked if the extension for 1.x is not installed. It
+can't deliver them, but must prefetch them to reach the batches behind them.
+"""
 _LINGER: Final = 1.0
 _RETRY_DELAY: Final = 0.5
 _CLOSE_TIMEOUT: Final = 5.0
@@ -45,15 +46,20 @@ _REQUEUE_GROUP: Final = 16
 """How many messages are requeued at once. RabbitMQ doesn't keep the order if more than 32 are
 requeued together."""
 _MAX_TAKEN_BACK: Final = 2 * _MAX_PREFETCH
-"""The most requeued messages that `take_requeued` fetches. If there are more, they come from
-several consumers."""
+"""The most messages that `take_requeued` fetches. The limit is twice a reader's usual maximum
+prefetch, so any further messages probably come from other consumers.
+"""
 _IDLE_TIMEOUT: Final = 20.0
-"""Seconds without a delivery after which a reader checks that its node delivers."""
+"""Seconds without a delivery after which a reader checks whether its RabbitMQ node still delivers.
+"""
 _MAX_IDLE_TIMEOUT: Final = 640.0
-"""The longest idle timeout. Each check that finds an empty queue doubles the timeout, up to this
-value."""
+"""The longest interval between two checks of a node that delivers nothing. Each check that finds
+the queue empty doubles the interval, up to this value.
+"""
 _DELIVERY_TIMEOUT: Final = 2.0
-"""Seconds that a node has to deliver waiting batches before the reader fails over."""
+"""Seconds that a RabbitMQ node has to deliver waiting batches before the reader switches to another
+node.
+"""
 _CHANNEL_POLL_INTERVAL: Final = 0.05
 _CHANNEL_POLLS: Final = 20
 """How many times to check whether RabbitMQ has requeued the previous channel's messages."""
@@ -68,15 +74,16 @@ _TIMED_OUT: Final = re.compile(
     r"PRECONDITION_FAILED - delivery acknowledgement on channel \d+ timed"
 )
 _NO_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
-"""The consumer argument that sets the ack timeout to 24 days. When the timeout passes, RabbitMQ 4.3
-cancels a consumer as if its queue were deleted, but it lets the consumer choose the timeout. Older
-versions ignore this argument, and close the channel instead."""
+"""The consumer argument that raises RabbitMQ's ack timeout to 24 days. When that timeout passes,
+RabbitMQ 4.3 cancels the consumer, which looks to us as if the queue had been deleted. Older
+versions ignore this argument, and close the channel instead.
+"""
 
 _log = get_logger("engine")
 
 
 class _KeptConsumers(dict[str, Any]):
-    """A channel's table of consumers, from which aiormq can't remove any.
+    """A replacement for aiormq's dict of a channel's consumers, which ignores removals.
 
     RabbitMQ may still deliver to a consumer after confirming its cancellation. If the consumer were
     removed, aiormq would drop these messages without acknowledging them.
@@ -103,9 +110,11 @@ class QueueReader:
         is_shared: Callable[[QueueReader], bool],
         prefetch: int = 0,
     ) -> None:
-        """Create a reader that fills `queue`, whose key in the broker's state is `key`.
+        """Create a reader that puts its deliveries into `queue`.
 
-        - `on_lost` is called when the channel is lost, so that RabbitMQ redelivers everything. It
+        `key` is the key of `queue` in the broker's state. The other arguments are:
+
+        - `on_lost` is called when the channel is lost and RabbitMQ will redeliver everything. It
           returns the ids of the batches that no client had.
         - `on_forgotten` gets the messages of a lost channel that RabbitMQ may never redeliver.
         - `on_gone` is called when the queue no longer exists in RabbitMQ.
@@ -124,7 +133,7 @@ class QueueReader:
         self._on_idle = on_idle
         self._is_shared = is_shared
         self._was_alone = False
-        """Whether no other client consumed the queue when a channel was lost."""
+        """Whether this client was the queue's only consumer when the last channel was lost."""
         self._recovering_until = 0.0
         self._channel: Channel | None = None
         self._busy = asyncio.Lock()
@@ -132,7 +141,7 @@ class QueueReader:
         self._has_consumed = self._was_lost = False
         """Whether the last channel had a consumer, and whether that channel was lost."""
         self._others = 0
-        """How many consumers RabbitMQ is known to count apart from this reader's."""
+        """How many consumers the queue is known to have in RabbitMQ, apart from this reader's."""
         self._prefetch = 0
         """The total prefetch of this reader's RabbitMQ consumers, in batches."""
         self._stopped = False
@@ -140,12 +149,14 @@ class QueueReader:
         self._unacked: dict[int, tuple[str, str]] = {}
         """For each unacknowledged delivery tag, the batch's id and sender."""
         self._unsettled: dict[int, DeliveredMessage] = {}
-        """The messages that were delivered to consumers, by tag. Each stays here until it is
-        settled, or RabbitMQ has read its requeue."""
+        """The messages that RabbitMQ has delivered to our consumers, by delivery tag. Each stays
+        here until it is acked, or until RabbitMQ has read our request to requeue it.
+        """
         self._acked = AckedBatches(2 * _MAX_PREFETCH)
         self._before: dict[str, str] = {}
-        """The ids of the last batches that clients got through the lost channel, each with its
-        sender."""
+        """The batches that clients most recently got through the lost channel, as a map from batch
+        id to sender. The next channel's reordering starts from them.
+        """
         self._acks: set[int] = set()
         self._taken = self._taken_before = self._latest = 0
         """The number of deliveries so far, the number before the current channel, and the highest
@@ -157,10 +168,14 @@ class QueueReader:
         self._used = self._heard = 0.0
         self._idle_timeout = _IDLE_TIMEOUT
         self._overdue = False
-        """Whether the queue has ready messages that the node should have delivered."""
+        """Whether the queue has waiting messages that the RabbitMQ node should have delivered by
+        now.
+        """
         self._distrusts = False
-        """Whether the node has sent a redelivery while it was overdue. Its replica may be damaged,
-        so further deliveries are ignored."""
+        """Whether we ignore this channel's deliveries, because the node's replica of the queue may
+        be damaged. This is set if a node that had failed to deliver waiting messages then sends a
+        redelivery.
+        """
         self.closed = False
         self.order: ArrivalOrder[tuple[DeliveredMessage, BatchState]] | None = None
         """Holds back batches that arrive before their predecessors, or None while reordering is not
@@ -168,19 +183,24 @@ class QueueReader:
         self.timed_out = False
         """Whether RabbitMQ's `consumer_timeout` is why the last channel was lost."""
         self.parked = 0
-        """The number of deliveries that wait because another reader retains their batches after a
-        `consumer_timeout`."""
+        """The number of redeliveries that are held back because another reader's client still works
+        on their batches after a `consumer_timeout`.
+        """
         self.unreadable = 0
-        """The number of deliveries that stay unacknowledged because their extension is not
-        installed."""
+        """The number of 1.x messages that stay unacknowledged because the extension for 1.x is not
+        installed.
+        """
         self.checking: asyncio.Event | None = None
-        """An event that is set when the running check of whether to park new deliveries ends, or
-        None if no check is running."""
+        """Not None while new deliveries are held back, to ask the other servers whether they still
+        work on those batches. The event is set when that check ends.
+        """
         self.requeuing = asyncio.Lock()
         """Held while the reader's batches are requeued, because two concurrent requeues would mix
         up their order."""
         self.started_ms: dict[int, int] = {}
-        """When each of the client's consumers started, by consumer number. See `takeover`."""
+        """When each of the client's consumers started, by consumer number. If two servers have a
+        consumer of the same name, this decides which one is older (see `takeover`).
+        """
 
     @property
     def consumers(self) -> int:
@@ -225,11 +245,11 @@ class QueueReader:
         return channel
 
     async def _wait_for_return(self, channel: Channel) -> None:
-        """Wait until RabbitMQ has requeued the messages of the reader's last channel.
+        """Wait until RabbitMQ has requeued the messages of the reader's previous channel.
 
-        A consumer that started earlier would get newer messages first. The wait is short, because
-        the count that it watches also includes other clients' consumers, and consumers on a node
-        that is down.
+        If we started to consume before that, we would get newer messages first. We wait for the
+        queue's consumer count to drop. That count also includes other clients' consumers, and
+        consumers on a node that is down, so it may never drop and the wait is kept short.
         """
         polls = 0
         while self._has_consumed and polls < _CHANNEL_POLLS:
@@ -247,8 +267,7 @@ class QueueReader:
         self._others = 0
 
     def _cancelled(self, channel: Channel) -> None:
-        """Drop a channel whose consumer RabbitMQ has cancelled, which means that the queue was
-        deleted."""
+        """Drop a channel because RabbitMQ has cancelled its consumer: the queue was deleted."""
         if channel is self._channel:
             self._unsettled.clear()
             self._lost(channel)
@@ -257,20 +276,22 @@ class QueueReader:
         """Forget a lost channel's deliveries, and open a new channel if there are consumers."""
         if channel is not self._channel:
             return
-        # The channel's node may come back after minutes, and RabbitMQ then believes that the old
-        # consumer is alive. So the next channel must reorder its batches.
+        # The lost channel's node may come back after minutes. RabbitMQ then believes that the old
+        # consumer is alive, and assigns some batches to it. So batches may arrive out of order on
+        # the next channel, and must be reordered.
         self._was_lost = self._has_consumed or self.order is not None
         if (
             self._consumers and not self.is_recovering()
-        ):  # while recovering, the other consumer may be our former one
+        ):  # soon after a loss, another consumer may just be our own former one
             self._was_alone = not self._is_shared(self)
         before = self._acked.senders() | dict(self._unacked.values())
         unread: set[str] = set()
         if self.order is not None:
             before |= self.order.known
             unread.update(self.order.held())
-        # RabbitMQ requeues the messages of a lost node's consumers, but not if those consumers had
-        # been cancelled. Collect the messages that it may forget.
+        # When a node is lost, RabbitMQ requeues the messages of its consumers, except of consumers
+        # that had been cancelled. Collect the messages of our cancelled consumers, because RabbitMQ
+        # may never redeliver them.
         forgotten = [
             message
             for _, message in sorted(self._unsettled.items())
@@ -294,13 +315,15 @@ class QueueReader:
             self.adjust()
 
     async def _failed(self, channel: Channel) -> None:
-        """Drop a channel on which a call has failed. aiormq reports why a moment later."""
+        """Drop a channel on which a call has failed, after waiting briefly to learn why.
+
+        aiormq reports the reason for a channel's closing a moment after the call fails.
+        """
         await asyncio.wait([channel.closing], timeout=_RETRY_DELAY)
         self._lost(channel)
 
     def is_recovering(self) -> bool:
-        """Return whether the reader recently lost a channel while it was the queue's
-        only consumer."""
+        """Return whether the reader recently lost a channel as the queue's only consumer."""
         return asyncio.get_running_loop().time() < self._recovering_until
 
     async def has_former_consumer(self) -> bool:
@@ -314,7 +337,7 @@ class QueueReader:
     # --- consuming ----------------------------------------------------------------------------
 
     def adjust(self) -> None:
-        """Let RabbitMQ deliver as much as the present consumers can take."""
+        """Update RabbitMQ's prefetch in the background, to what the client's consumers can take."""
         if not self._prefetch_suffices(self._wanted()) and not self._adjusting and not self.closed:
             self._adjusting = True
             self._start(self._adjust())
@@ -339,34 +362,33 @@ class QueueReader:
         if self._stopped or self.queue.spec.paused:
             return 0
         consumers, most = self.queue.consumers, _MAX_PREFETCH
-        # A client may grant new credit before it acknowledges, as a client with an Inbox does. So
-        # count its held batches on top of its credit.
+        # A client may grant new credit before it acks its earlier messages, as a client with an
+        # Inbox does. So the prefetch must cover the batches that it holds as well as its credit.
         credit = sum(max(each.most_credit, each.credit + len(each.held)) for each in consumers)
         waiting = len(self.queue.parked) + (0 if self.order is None else len(self.order))
         if consumers.only_foreign:
-            # These are 1.x consumers. Redeliveries cost them no credit, and they can't take sealed
-            # messages, which therefore count as waiting.
+            # All consumers are 1.x clients. A redelivery costs such a client no credit. They also
+            # can't take sealed batches, so those batches occupy prefetch and count as waiting.
             credit = sum(consumer.credit + len(consumer.held) for consumer in consumers)
             waiting += self.queue.messages - self.queue.foreign_messages
             credit, most = 1 << credit.bit_length(), 4 * V1_WINDOW
         if credit and waiting:
-            # Batches that wait for a retry must not use up the prefetch.
+            # Batches that can't be delivered now, such as those that wait for a retry, must not use
+            # up the prefetch. So add room for them.
             credit += 1 << (waiting - 1).bit_length()
         fit = max(_MAX_PREFETCH_BYTES // self._largest, _MIN_PREFETCH)
         wanted = min(max(credit, self._min_prefetch), fit, most)
         return wanted and wanted + self.parked + min(self.unreadable, _MAX_UNREADABLE)
 
     def _prefetch_suffices(self, wanted: int) -> bool:
-        """Return whether the prefetch needs no change: it is high enough, or off if `wanted`
-        is 0."""
+        """Return whether the prefetch is high enough for `wanted`, or is off if `wanted` is 0."""
         if not wanted:
             return not self._consumers
         has_capacity = len(self._unacked) < self._prefetch
         return bool(self._consumers) and (has_capacity or wanted <= self._prefetch)
 
     async def _set_prefetch(self, wanted: int) -> None:
-        """Let RabbitMQ deliver at least `wanted` unacknowledged batches, or stop it if `wanted` is
-        0.
+        """Raise RabbitMQ's prefetch to at least `wanted`, or stop consuming if `wanted` is 0.
 
         The prefetch is raised by starting another RabbitMQ consumer. It is never lowered by
         cancelling one, because RabbitMQ would redeliver the batches in transit to that consumer
@@ -380,12 +402,13 @@ class QueueReader:
             while self._consumers:
                 await channel.basic_cancel(self._consumers.pop())
             return
-        # At least double it, to need few consumers.
+        # Each increase needs another RabbitMQ consumer. So at least double the prefetch, to keep
+        # the number of consumers small.
         more = max(wanted - self._prefetch, self._prefetch)
         # RabbitMQ applies this prefetch only to consumers that start afterwards.
         await channel.basic_qos(prefetch_count=more)
-        # Set this even if the call below fails: a queue without a leader may still start the
-        # consumer later.
+        # Record the consumer before starting it. Even if the call below fails, a queue that has no
+        # leader now may start the consumer later.
         self._has_consumed = True
         started = await channel.basic_consume(self.name, self._deliver, arguments=dict(_NO_TIMEOUT))
         self._consumers.append(str(started.consumer_tag))
@@ -405,16 +428,17 @@ class QueueReader:
     async def _deliver(self, message: DeliveredMessage) -> None:
         try:
             self._take(message)
-        except Exception:  # noqa: BLE001  (aiormq reports nothing: its log is off)
+        except Exception:  # noqa: BLE001  (aiormq would swallow the error)
             _log.exception("a message from RabbitMQ can't be handled", queue=self.name)
 
     def _take(self, message: DeliveredMessage) -> None:
         if self.closed:  # RabbitMQ redelivers a closed reader's messages
             return
         if message.channel is self._channel and message.delivery_tag is not None:
-            # A replica that was damaged by a full disk can deliver old batches under the numbers of
-            # new ones, and acking them would remove the new batches from the queue. So ignore a
-            # node that sends a redelivery while it is overdue.
+            # A node's replica of the queue can be damaged by a full disk. It may then deliver old
+            # batches under the numbers of new ones, and acking those would remove the new batches
+            # from the queue. The sign is a redelivery from a node that had failed to deliver
+            # waiting messages. Ignore all deliveries on the channel from then on.
             self._distrusts |= self._overdue and bool(message.redelivered)
             if self._distrusts:
                 return
@@ -447,8 +471,8 @@ class QueueReader:
                 if message.delivery_tag is not None:
                     self._take(message)
                 elif self._consumers:
-                    # Make another round trip. Deliveries that are in transit arrive before its
-                    # answer.
+                    # The queue is empty, but batches may be in transit to our consumers. Make
+                    # another round trip, because they arrive before its answer.
                     await channel.basic_qos(prefetch_count=self._prefetch)
             except FAILURES as error:
                 raise Unavailable(f"queue {self.name!r} can't be read: {error}") from error
@@ -460,11 +484,12 @@ class QueueReader:
         return self._taken > before
 
     async def take_requeued(self) -> None:
-        """Fetch the messages that RabbitMQ has requeued and not yet redelivered.
+        """Fetch the messages that were requeued earlier, before we requeue any more.
 
-        RabbitMQ puts a newly requeued message behind such messages, even if it is older. So they
-        must be fetched and requeued together, to keep the order. They are left over from an earlier
-        requeue, or were in transit to a consumer when it was cancelled.
+        RabbitMQ puts a newly requeued message behind those that were requeued earlier, even if it
+        is older. To keep the order, we fetch the earlier ones and requeue all of them together. The
+        earlier ones come from a previous requeue, or were in transit to a consumer when it was
+        cancelled.
         """
         channel, size = self._channel, 0
         if channel is None:
@@ -488,17 +513,15 @@ class QueueReader:
     # --- for `SilentNodes` --------------------------------------------------------------------
 
     def is_silent(self) -> bool:
-        """Return whether nothing has arrived for so long that the node may have
-        stopped delivering."""
+        """Return whether nothing has arrived for so long that the node may be stuck."""
         idle = asyncio.get_running_loop().time() - self._heard
         return bool(self._consumers) and not self._unacked and idle > self._idle_timeout
 
     async def delivers(self) -> bool:
-        """Check a silent reader's node by consuming on a new channel, and return whether it seems
-        to work.
+        """Test a node that has delivered nothing for a while, and return whether it works.
 
-        If it doesn't, the reader is left without a channel, and the caller must give it another
-        node with `read_by`.
+        The test consumes on a new channel. If it fails, the reader is left without a channel, and
+        the caller must give it a connection to another node with `read_by`.
         """
         async with self._busy:
             before = self._channel
@@ -516,8 +539,8 @@ class QueueReader:
                 self._channel = None
                 await close_channel(channel)
                 return False
-            # Waiting messages may have only just arrived. So give the node `_DELIVERY_TIMEOUT` to
-            # deliver them before blaming it.
+            # If messages are waiting, they may have only just arrived. So give the node
+            # `_DELIVERY_TIMEOUT` to deliver them before treating it as faulty.
             self._overdue = waits
             self._idle_timeout = (
                 _DELIVERY_TIMEOUT if waits else min(2 * self._idle_timeout, _MAX_IDLE_TIMEOUT)
@@ -538,11 +561,14 @@ class QueueReader:
 
     @property
     def channel(self) -> Channel | None:
-        """The channel to which the tags belong."""
+        """The current AMQP channel, or None. Delivery tags are valid only on this channel."""
         return self._channel
 
     def oldest(self) -> tuple[int, int] | None:
-        """Return a key of the oldest unacknowledged delivery that is unique across channels."""
+        """Return an id of the oldest unacked delivery, or None if there is none.
+
+        Unlike a delivery tag, the id is not reused by a later channel.
+        """
         return (self._taken_before, next(iter(self._unacked))) if self._unacked else None
 
     def has(self, message: DeliveredMessage) -> bool:
@@ -568,8 +594,9 @@ class QueueReader:
         if channel is None:
             return
         together = 0
-        # Ack several tags at once only if no delivery is missing. The answer to a `get` can arrive
-        # after deliveries with higher tags, and a multiple ack would cover it unseen.
+        # An ack with `multiple` covers all lower tags too. So use it only if every lower tag has
+        # reached us. The answer to a `get` can arrive after deliveries with higher tags, and we
+        # would otherwise ack that message without having seen it.
         if self._taken - self._taken_before == self._latest:
             for tag in sorted(self._unacked):
                 if tag not in acks:
@@ -598,8 +625,8 @@ class QueueReader:
                 if channel is not self._channel:
                     return
                 for tag in some:
-                    # Remove a tag only as it is requeued. If it were removed earlier, a multiple
-                    # ack of later tags would cover it.
+                    # Keep each tag in `_unacked` until the moment when it is requeued. If it were
+                    # removed earlier, a `multiple` ack of later tags could ack it by mistake.
                     if self._unacked.pop(tag, None) is not None:
                         await channel.basic_nack(tag, requeue=True, wait=False)
                 polls = 0
@@ -629,20 +656,20 @@ class QueueReader:
             if channel is None:
                 return
             try:
-                # RabbitMQ handles a channel's frames in order, so the answer to any later request
-                # proves that.
+                # RabbitMQ handles a channel's frames in order. So make a harmless request: its
+                # answer proves that all earlier frames have been read.
                 await channel.basic_qos(prefetch_count=self._prefetch)
             except FAILURES:
                 await self._failed(channel)
 
-    # --- the end ------------------------------------------------------------------------------
+    # --- closing ------------------------------------------------------------------------------
 
     @property
     def is_used(self) -> bool:
-        """Whether any of the client's consumers has ever had credit.
+        """Whether the client has a consumer that has ever been given credit.
 
-        A receiver whose handlers can't run has a consumer without credit. That doesn't count,
-        because the messages must then go to other receivers.
+        A receiver whose handlers can't run has a consumer without credit. Such a consumer doesn't
+        count, so that the prefetched messages are requeued for other receivers.
         """
         return any(each.most_credit for each in self.queue.consumers)
 
@@ -682,8 +709,7 @@ class QueueReader:
         self.abandon()
 
     def abandon(self) -> None:
-        """Stop all of the reader's tasks, and leave the channel to be closed with
-        its connection."""
+        """Stop the reader's tasks, without closing its channel. The connection closes that."""
         self.closed = True
         for task in self._tasks - {asyncio.current_task()}:
             task.cancel()
@@ -700,8 +726,7 @@ def _refusal(channel: Channel) -> ChannelClosed | None:
 
 
 class QueueReaders:
-    """All of a server's readers, indexed by key, by queue name, and by the broker's
-    `Queue` object."""
+    """All of a server's readers, indexed by key, by queue name and by `Queue` object."""
 
     def __init__(self) -> None:
         self._by_key: dict[str, QueueReader] = {}
@@ -740,6 +765,6 @@ class QueueReaders:
 
 
 def ready_entries(queue: Queue) -> list[QueueEntry]:
-    """Return, in order, the entries of which no consumer holds any message."""
+    """Return a queue's batches of which no consumer holds any message, in queue order."""
     found = [entry for entry in queue.entries() if not queue.unacked_in(entry)]
     return sorted(found, key=lambda entry: entry.pos)

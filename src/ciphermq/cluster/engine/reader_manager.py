@@ -28,17 +28,18 @@ from ciphermq.server.broker.queues import Queue
 from ciphermq.server.engine.dispatch import Dispatch
 
 OWN_READERS: Final = (EXPIRED, DUE)
-"""The queues that servers themselves consume."""
+"""The internal queues for expired and for delayed batches, which the servers consume themselves."""
 _OWN_PREFETCH: Final = 32
 _REPAIR_RETRY_DELAY: Final = 5.0
-"""Seconds between two attempts to redeclare one of the servers' own queues while RabbitMQ refuses
-it."""
+"""Seconds between two attempts to declare one of the servers' internal queues again, if RabbitMQ
+refuses the declaration.
+"""
 _STALE_AFTER: Final = 600.0
-"""Seconds after which a batch that no client holds is requeued."""
+"""Seconds after which a prefetched batch that no client has taken is returned to RabbitMQ."""
 
 
 class ReaderManager:
-    """Opens, requeues and closes a server's readers."""
+    """Opens and closes a server's `QueueReader` objects, and requeues their prefetched batches."""
 
     def __init__(
         self,
@@ -72,7 +73,7 @@ class ReaderManager:
         self._tasks = tasks
 
     def start(self) -> None:
-        """Consume the servers' own queues."""
+        """Start consuming the internal queues for expired and for delayed batches."""
         for name in OWN_READERS:
             self._make_reader(Queue(0, QueueSpec(name)), name, _OWN_PREFETCH).adjust()
 
@@ -101,7 +102,8 @@ class ReaderManager:
                     raise Unavailable(f"queue {name!r} can't be read yet; try again") from error
                 repaired = await self._repair.queue(name)
             except Unavailable:
-                # A reader that has just closed is replaced in the next iteration.
+                # The reader may have been closed while we waited for it. In that case, the next
+                # iteration makes a new one.
                 if not reader.closed:
                     raise
             else:
@@ -131,8 +133,10 @@ class ReaderManager:
         self._tasks.start(self._read_again(name))
 
     async def _read_again(self, name: str) -> None:
-        """Redeclare a queue that is missing from RabbitMQ and resume its readers, or else
-        end them."""
+        """Declare a queue again that is missing from RabbitMQ, and resume reading it.
+
+        If the queue can't be declared, end its consumers instead.
+        """
         while True:
             try:
                 await self._tasks.until_done(partial(self._repair.queue, name))
@@ -160,16 +164,20 @@ class ReaderManager:
     # --- requeueing and closing ---------------------------------------------------------------
 
     def close_unused(self) -> None:
-        """Let the readers without consumers close after a while."""
+        """Schedule the closing of each reader whose client no longer consumes."""
         for reader in self._readers:
             if reader.key not in OWN_READERS and not reader.is_used:
                 reader.leave_soon()
 
     async def requeue_and_close(self, reader: QueueReader) -> bool:
-        """Requeue a reader's undelivered messages; close it and return True if none is left."""
+        """Requeue a reader's undelivered messages, and close the reader if nothing is left.
+
+        Return whether the reader was closed.
+        """
         await self.requeue_ready(reader)
-        # Keep the reader open while a settled batch's ack still waits for PostgreSQL, or for the
-        # confirm of its dead letters.
+        # A batch may be settled by the client but not yet acked to RabbitMQ, because the ack waits
+        # for PostgreSQL or for the confirm of the batch's dead letters. Keep the reader open in
+        # that case.
         settling = reader.oldest() is not None and not (reader.parked or reader.unreadable)
         if reader.queue.messages or len(reader.queue.consumers) or settling:
             return False
@@ -186,7 +194,10 @@ class ReaderManager:
                 reader.resume()
 
     async def requeue_stale(self) -> None:
-        """Requeue long-undelivered batches before RabbitMQ's timeout closes their channel."""
+        """Regularly requeue the prefetched batches that no client has taken for a long time.
+
+        Otherwise RabbitMQ's consumer timeout would close their channel.
+        """
         while True:
             await asyncio.sleep(_STALE_AFTER / 10)
             for reader in self._readers:
@@ -197,7 +208,7 @@ class ReaderManager:
                         await self.requeue_ready(reader)
 
     async def _requeue_all(self, reader: QueueReader) -> None:
-        """Requeue everything that a reader holds, and abandon it."""
+        """Requeue everything that a reader holds, and stop the reader."""
         for held in list(reader.queue.held.values()):
             self._broker.return_undelivered(held, self._clock())
         # If the channel is lost, RabbitMQ requeues everything anyway.

@@ -5,9 +5,9 @@ notices a missing queue when it uses the queue, and when it counts all queues. A
 bindings, so all bindings are added again from time to time, which has no effect on the existing
 ones.
 
-A repair only ever creates. It holds the lock on the catalog's row while it does, so that it can't
-bring back something that another server is deleting, and so that only one server reports each loss.
-See `topology_locks`.
+A repair only ever creates things. While it does, it holds the lock on the object's row in
+PostgreSQL. So it can't bring back something that another server is deleting, and only one server
+reports each loss. See `topology_locks`.
 """
 
 from __future__ import annotations
@@ -33,17 +33,19 @@ T = TypeVar("T")
 _CHECK_INTERVAL: Final = 30.0
 """The minimum seconds between two checks of all exchanges and bindings."""
 _INTERVAL_FACTOR: Final = 20
-"""The interval between two checks is also at least this many times as long as the last check took.
+"""If checking all exchanges and bindings is slow, the next check waits at least this many times as
+long as the last one took.
 """
 _BINDINGS_PER_LOCK: Final = 100
-"""The most bindings that are added under one lock. A client that removes one of them has to wait
-for all of them."""
+"""The most bindings that are repaired in one transaction, which locks their rows. The number is
+limited because a client that removes one of these bindings has to wait until all of them are done.
+"""
 
 _log = get_logger("engine")
 
 
 class TopologyRepair:
-    """Keeps RabbitMQ's queues, exchanges and bindings complete.
+    """Declares again the queues, exchanges and bindings that have vanished from RabbitMQ.
 
     The methods raise `Unavailable`, or the error with which RabbitMQ refuses a declaration.
     """
@@ -57,7 +59,10 @@ class TopologyRepair:
         tasks: EngineTasks,
         on_loss: Callable[[str], None],
     ) -> None:
-        """Connect to the engine's other parts. `on_loss` gets the name of each redeclared queue."""
+        """Connect to the engine's other parts.
+
+        `on_loss` gets the name of each queue that had vanished and was declared again.
+        """
         self._on_loss = on_loss
         self._broker = broker
         self._topology = topology
@@ -71,9 +76,11 @@ class TopologyRepair:
         self._failures: set[str] = set()
         """The repairs that failed since the last full check. Each is logged once."""
         self._earlier_failures: set[str] = set()
-        """The repairs that failed in the previous round, and may not have been retried yet."""
+        """The repairs that failed before the last full check, and may not have been retried yet."""
         self.own: dict[str, QueueSpec] = {}
-        """The servers' own queues that this server has declared. They are not in the catalog."""
+        """The internal queues, such as delay queues, that this server has declared. They are not in
+        the catalog.
+        """
         self.queues_recreated = 0
 
     @property
@@ -82,8 +89,7 @@ class TopologyRepair:
         return len(self._failures | self._earlier_failures)
 
     async def _run_shared(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run `work` and return its result. Concurrent callers with the same `key` share
-        one run."""
+        """Run `work` and return its result. Concurrent calls with one `key` share a single run."""
         task = self._running.get(key)
         if task is None or task.done():
             task = self._running[key] = self._tasks.start(work())
@@ -103,7 +109,7 @@ class TopologyRepair:
     # --- queues -------------------------------------------------------------------------------
 
     async def declare_own(self, spec: QueueSpec) -> None:
-        """Declare one of the servers' own queues at its first use."""
+        """Declare an internal queue, such as a delay queue, unless this server already has."""
         if spec.name not in self.own:
             await self._declarations.queue(spec)
             self.own[spec.name] = spec
@@ -188,30 +194,36 @@ class TopologyRepair:
             await self._declarations.bind(*bindings)
             return
         for binding in bindings:
-            with suppress(NotFound):  # repairing the missing queue or exchange adds the binding
+            # If the queue or exchange is missing too, skip the binding. Their own repair adds it.
+            with suppress(NotFound):
                 await self._declarations.bind(binding)
 
     # --- in the background --------------------------------------------------------------------
 
     def note_missing(self, queue: str) -> None:
-        """Repair a queue soon."""
+        """Note that a queue is missing from RabbitMQ, so that `watch` declares it again soon."""
         self._missing.add(queue)
         self._wake.set()
 
     def check_soon(self) -> None:
-        """Check all exchanges and bindings soon. After a reconnect, the cluster may have been
-        rebuilt."""
+        """Check all exchanges and bindings soon.
+
+        This is for after a reconnect, because the cluster may have been rebuilt meanwhile.
+        """
         self._check_at = 0.0
         self._wake.set()
 
     async def watch(self) -> None:
-        """Repair what is noted as missing, and check everything from time to time, for ever."""
+        """Repair the queues that were found missing, and regularly check exchanges and bindings.
+
+        This runs until it is cancelled.
+        """
         loop = asyncio.get_running_loop()
         while True:
             self._wake.clear()
             if missing := self._missing:
                 self._missing = set()
-                with suppress(Refused):  # the next count finds these queues missing again
+                with suppress(Refused):  # the next count of all queues reports them again
                     await self._queues(missing)
             if (began := loop.time()) >= self._check_at:
                 self._check_at = began + _CHECK_INTERVAL
@@ -227,8 +239,8 @@ class TopologyRepair:
 
     async def _queues(self, names: set[str]) -> None:
         if not names <= self.own.keys():
-            # Don't recreate the queues left by a move back to a journal. Operators are advised to
-            # remove them.
+            # Skip the emptied queues that stayed in RabbitMQ when the queues were moved back to a
+            # journal. Operators are advised to delete those, so they must not be recreated.
             names -= await available(self._shared.leftovers())
         await self._each((f"queue {name!r}", partial(self.queue, name)) for name in names)
 
@@ -248,12 +260,15 @@ class TopologyRepair:
     async def _each(
         self, repairs: Iterable[tuple[str, Callable[[], Coroutine[Any, Any, object]]]]
     ) -> None:
-        """Run the `repairs`, each given with a description. A refused repair doesn't stop the
-        others."""
+        """Run the `repairs`, which are pairs of a description and a function.
+
+        If RabbitMQ refuses one repair, the others still run.
+        """
         for what, repair in repairs:
             try:
                 await repair()
-            # The outage is logged elsewhere, and the other repairs would fail too.
+            # RabbitMQ or PostgreSQL is unavailable, so the other repairs would fail too. The outage
+            # is logged elsewhere.
             except Unavailable:
                 return
             except Refused as error:

@@ -25,12 +25,14 @@ from ciphermq.errors import Refused
 _QUESTION: Final = "question "
 _ANSWER: Final = "answer "
 _ANSWER_TIMEOUT: Final = 5.0
-"""Seconds that the servers have to answer. Two roll calls must fit a client's request timeout."""
+"""Seconds that the servers have to answer a question. Some requests ask two questions in turn, and
+both must fit within a client's request timeout.
+"""
 _RECOUNT_INTERVAL: Final = 0.25
 
 
 class RollQuestion(msgspec.Struct, frozen=True):
-    """A question about some queues."""
+    """A question that one server puts to all servers, about some queues."""
 
     id: str
     subject: str
@@ -46,15 +48,20 @@ class _RollAnswer(msgspec.Struct, frozen=True):
 
 
 class RollResult(NamedTuple):
-    """The servers' answers, each with a number for some of the queues."""
+    """All servers' answers to a question, and whether every server has answered.
+
+    Each answer maps names, usually of queues, to numbers.
+    """
 
     answers: list[dict[str, int]]
     complete: bool
 
 
 class RollCall:
-    """Sends this server's questions, and answers the questions of all servers, including
-    its own."""
+    """Puts this server's questions to all servers, and answers every server's questions.
+
+    A server answers its own questions too.
+    """
 
     def __init__(
         self,
@@ -75,8 +82,10 @@ class RollCall:
         `Refused`, the question stays unanswered."""
 
     async def ask(self, subject: str, queues: list[str], since_ms: int = 0) -> RollResult:
-        """Ask all servers a question, and return their answers once all have come or the time is
-        up."""
+        """Ask all servers a question, and return their answers.
+
+        This returns when all servers have answered, or after `_ANSWER_TIMEOUT`.
+        """
         question = RollQuestion(secrets.token_hex(8), subject, queues, since_ms)
         arrived = self._open[question.id] = asyncio.Queue()
         answers: dict[str, _RollAnswer] = {}
@@ -89,7 +98,9 @@ class RollCall:
                     answer = await asyncio.wait_for(arrived.get(), _RECOUNT_INTERVAL)
                     answers[answer.server] = answer
                 if self.server in answers and arrived.empty():
-                    # 0 means that the leader was slow.
+                    # All servers have answered if their consumers add up to RabbitMQ's count. A
+                    # count of 0 proves nothing, because RabbitMQ also reports 0 if the queue's
+                    # leader is slow.
                     _, counted = await self._declarations.counts(EXPIRED)
                     complete = 0 < counted <= sum(each.consumers for each in answers.values())
         finally:
@@ -111,9 +122,10 @@ class RollCall:
     async def _answer(self, question: RollQuestion) -> None:
         with suppress(Refused, TimeoutError):
             async with asyncio.timeout(_ANSWER_TIMEOUT):
-                # A server that has just started or reconnected may not consume `EXPIRED` yet. Wait
-                # until it does, so that the answer includes that consumer.
-                while not self._consumers_here(EXPIRED):  # noqa: ASYNC110  (no event tells)
+                # The asker counts the consumers of the queue `EXPIRED` to know when all servers
+                # have answered. A server that has just started or reconnected may not consume that
+                # queue yet. So wait until it does, and the answer includes its consumer.
+                while not self._consumers_here(EXPIRED):  # noqa: ASYNC110  (there is no event)
                     await asyncio.sleep(_RECOUNT_INTERVAL)
             values = await self.subjects[question.subject](question)
             answer = _RollAnswer(question.id, self.server, self._consumers_here(EXPIRED), values)

@@ -1,4 +1,4 @@
-"""Sets aside the messages that another program has published to a CipherMQ queue."""
+"""Moves the messages that another program has published to a CipherMQ queue out of the way."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class SetAsideQueue:
         self._kept = 0
 
     async def keep(self, message: DeliveredMessage) -> None:
-        """Publish a copy of `message` to the set-aside queue. Raises `Unavailable`."""
+        """Publish a copy of `message` to the queue `FOREIGN`. May raise `Unavailable`."""
         await self._declarations.queue(QueueSpec(FOREIGN))
         self._kept += 1
         properties = foreign_properties(message.header.properties, f"foreign.{self._kept}")

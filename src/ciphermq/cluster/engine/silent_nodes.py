@@ -26,16 +26,16 @@ _log = get_logger("engine")
 
 
 class SilentNodes:
-    """Watches the readers of a server."""
+    """Detects a RabbitMQ node that has stopped delivering a queue, and switches to another node."""
 
     def __init__(self, readers: QueueReaders, pool: ConnectionPool) -> None:
         self._readers = readers
         self._pool = pool
         self.found = 0
-        """How many times a node did not deliver a queue."""
+        """How many times a node was found not to deliver a queue's waiting messages."""
 
     async def watch(self) -> None:
-        """Check the readers that get nothing, until cancelled."""
+        """Regularly test the nodes of readers that have had no delivery lately, until cancelled."""
         while True:
             await asyncio.sleep(_POLL_INTERVAL)
             silent = [reader for reader in self._readers if reader.is_silent()]

@@ -35,11 +35,14 @@ from ciphermq.server.engine.dispatch import Dispatch
 _NOTICE: Final = "consumer "
 _SUBJECT: Final = "takeover"
 _TIMEOUT: Final = 2.0
-"""Seconds that a new consumer waits for the servers' answers. By then, the servers requeue their
-batches even without being asked."""
+"""Seconds that a new consumer waits for the other servers to requeue the batches that they
+prefetched for stopped consumers. After this long, they requeue those batches even without being
+asked.
+"""
 _SLOW_COUNT: Final = 0.2
-"""A count that takes longer than this many seconds may be wrong, because RabbitMQ answers 0 if the
-queue's leader takes 250 ms."""
+"""If RabbitMQ takes longer than this many seconds to count a queue's consumers, the count may be
+wrong. RabbitMQ reports 0 if the queue's leader doesn't answer within 250 ms.
+"""
 
 
 class _NewConsumer(msgspec.Struct, frozen=True):
@@ -79,8 +82,7 @@ class ConsumerTakeover:
     # --- at the new consumer's server ---------------------------------------------------------
 
     def announce(self, reader: QueueReader, consumer: Consumer) -> None:
-        """Notify the other servers of a new consumer, so that they end the consumers
-        it replaces."""
+        """Announce a new consumer, so that other servers end older consumers of the same name."""
         if not consumer.name:
             return
         now, server = self._time_of_day(), self._roll_call.server
@@ -91,8 +93,8 @@ class ConsumerTakeover:
         self._notices.send(_NOTICE + msgspec.json.encode(new).decode())
 
     async def wait_for_predecessors(self, reader: QueueReader) -> None:
-        """Wait until the batches of stopped consumers are back in the reader's queue."""
-        # Otherwise the reader is already receiving.
+        """Wait until all servers have requeued the batches prefetched for stopped consumers."""
+        # There is no need to wait if this reader is already receiving from the queue.
         if not (reader.consumers or reader.queue.messages):
             # Ask in a separate task, so that the timeout doesn't interrupt a call to RabbitMQ on a
             # channel that others use.
@@ -101,7 +103,8 @@ class ConsumerTakeover:
     async def _ask(self, name: str) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
-        # The reader itself waits for RabbitMQ and logs the reason.
+        # Ignore errors here. If RabbitMQ is unavailable, the reader waits for it and logs the
+        # reason.
         with suppress(Refused, *FAILURES):
             _, consumers = await self._declarations.counts(name)
             if consumers or loop.time() - began > _SLOW_COUNT:
@@ -120,8 +123,8 @@ class ConsumerTakeover:
         if reader is None or new.server == server:
             return
         for old in reader.queue.consumers:
-            # A notice can arrive late. It must not end a receiver that has reconnected to this
-            # server meanwhile.
+            # The announcement of a consumer can arrive late. By then, the same receiver may have
+            # reconnected to this server, and its newer consumer must not be ended.
             is_same_receiver = new.instance and new.instance == old.instance
             is_older = (reader.started_ms.get(old.number, 0), server) < (new.at_ms, new.server)
             if old.name == new.name and is_older and not is_same_receiver:
@@ -131,7 +134,8 @@ class ConsumerTakeover:
                 self._manager.close_unused()
 
     async def _answer(self, question: RollQuestion) -> dict[str, int]:
-        # The roll call's timeout must not interrupt a requeue.
+        # The caller's timeout could cancel this coroutine. Shield the work, because a requeue must
+        # not be interrupted.
         await asyncio.shield(self._tasks.start(self._requeue_unused(question.queues)))
         return {}
 

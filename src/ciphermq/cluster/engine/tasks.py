@@ -1,4 +1,4 @@
-"""The engine's background tasks."""
+"""Runs the engine's background tasks, and ends them when the engine stops."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queues, exchanges and bindings as all servers of a cluster know them.
+"""Manages the queues, exchanges and bindings that all servers of a cluster share.
 
 The queues, exchanges and bindings themselves are in RabbitMQ, and their settings and owners are in
 PostgreSQL. Each server also has a copy of the settings in its broker's state, so that it can check,
@@ -41,15 +41,18 @@ _CONCURRENCY: Final = 16
 nodes."""
 
 _DEBOUNCE: Final = 0.01
-"""Seconds within which several notices cause only one reload of the topology."""
+"""Seconds to wait before reloading the topology after another server has announced a change.
+Further announcements in that time cause no further reload.
+"""
 
 READER: Final = "\x00"
-"""The prefix of the keys of readers' queues in the broker's state. No queue's name can contain it.
+"""The prefix that distinguishes a `QueueReader`'s internal queue from the declared queues in the
+broker's state. No declared queue's name can contain this character.
 """
 
 
 class Repairs(Protocol):
-    """Redeclares the catalog's objects that are missing in RabbitMQ, see `repair`."""
+    """Declares again what is in the catalog but missing from RabbitMQ. See `repair`."""
 
     async def queue(self, name: str) -> bool: ...
     async def exchange(self, name: str) -> None: ...
@@ -59,8 +62,9 @@ class ClusterTopology:
     """Changes the cluster's topology, and keeps this server's copy of it up to date."""
 
     repair: Repairs
-    """The owner sets this before the first use. It can't be passed in, because it is constructed
-    from this object."""
+    """Declares again what RabbitMQ has lost. The engine sets this attribute before the first use.
+    It can't be a constructor argument, because its own constructor needs this object.
+    """
 
     def __init__(
         self,
@@ -86,8 +90,9 @@ class ClusterTopology:
         self._on_delete = on_delete
         self._on_update = on_update
         self._changing = asyncio.Lock()
-        """Held from reading the catalog until the result is applied. Otherwise an older result
-        could undo a newer one."""
+        """A lock that is held from reading the catalog until the result is applied to the local
+        copy. Otherwise an older result could overwrite a newer one.
+        """
         self._learning = False
         """Whether a full reload of the topology is already scheduled."""
         self._declared: set[str] = set()
@@ -95,7 +100,7 @@ class ClusterTopology:
         because the broker creates dead-letter queues itself."""
 
     def queues(self) -> list[Queue]:
-        """Return the declared queues and dead-letter queues, but not the readers' queues."""
+        """Return the declared queues and the dead-letter queues, without the readers' own."""
         queues = self._broker.state.queues
         return [queue for key, queue in queues.items() if not key.startswith(READER)]
 
@@ -107,7 +112,7 @@ class ClusterTopology:
             await self.learn()
             return self._broker.targets(header)
 
-    # --- following the catalog ----------------------------------------------------------------
+    # --- updating the local copy from the catalog ---------------------------------------------
 
     async def learn(self) -> None:
         """Reload the whole topology from the catalog."""
@@ -123,8 +128,10 @@ class ClusterTopology:
             self._follow_bindings(set(shared.bindings))
 
     def follows(self, notice: str) -> Callable[[], Awaitable[None]] | None:
-        """Return the function that applies the change in a server's notice, or None if none is
-        needed."""
+        """Return the function that reloads what a server's notice says has changed.
+
+        Return None if the notice needs no reload, or if a reload is already scheduled.
+        """
         if notice.startswith(QUEUE):
             return partial(self.learn_queue, notice.removeprefix(QUEUE))
         if notice in {EXCHANGES, EVERYTHING} and not self._learning:
@@ -149,8 +156,8 @@ class ClusterTopology:
         queue = self._broker.state.queues.get(name)
         if queue is not None and spec is not None and _is_update(queue.spec, spec):
             self._follow_update(spec)
-        # Keep a dead-letter queue that is not in the catalog yet, because messages may be on their
-        # way to it.
+        # The broker creates a dead-letter queue locally before it is added to the catalog. Keep
+        # such a queue although the catalog lacks it, because messages may be on their way to it.
         expected = queue is not None and queue.is_dead and name not in self._declared
         if queue is not None and queue.spec != spec and not (expected and spec is None):
             self.forget_queue(queue)
@@ -241,14 +248,17 @@ class ClusterTopology:
         self._broker.state.queue(name)  # raises if another server has deleted the queue
 
     async def _add(self, spec: QueueSpec) -> None:
-        # If RabbitMQ has lost the queue, only a repair reports the loss and restores the bindings.
+        # A queue that is already in the catalog may have vanished from RabbitMQ. Declaring it below
+        # would hide that. So run a repair first, which reports the loss and restores the queue's
+        # bindings.
         if spec.name in self._declared:
             await self.repair.queue(spec.name)
         try:
             await self._declarations.queue(spec)
         except PreconditionFailed:
-            # Ignore the mismatch for an updated queue. If it came from another engine, it may have
-            # been declared in RabbitMQ with other arguments.
+            # RabbitMQ has the queue with other arguments. Ignore that for a queue that has been
+            # updated. If it was moved here from a journal, its arguments in RabbitMQ may rightly
+            # differ.
             if spec.declared is None:
                 raise
         async with self._changing:
@@ -256,10 +266,10 @@ class ClusterTopology:
         self._notices.send(QUEUE + spec.name)
 
     async def declare_dead(self, queue: Queue) -> None:
-        """Declare a dead-letter queue that the broker has created locally. Do nothing for other
-        queues.
+        """Declare in the cluster a dead-letter queue that so far exists only at this server.
 
-        Raises `Unavailable` for as long as RabbitMQ refuses it.
+        This does nothing for a queue that is already in the catalog. Raises `Unavailable` if
+        RabbitMQ refuses the declaration, so that the caller retries.
         """
         if queue.spec.name not in self._declared:
             await self.redeclare_dead(queue)
@@ -267,11 +277,11 @@ class ClusterTopology:
     async def redeclare_dead(self, queue: Queue) -> None:
         """Declare a dead-letter queue that is missing from RabbitMQ.
 
-        Raises `Unavailable` for as long as RabbitMQ refuses it.
+        Raises `Unavailable` if RabbitMQ refuses the declaration, so that the caller retries.
         """
         try:
             await self._add(queue.spec)
-        except (PreconditionFailed, ResourceLimit) as error:  # retry, so that the dead letters wait
+        except (PreconditionFailed, ResourceLimit) as error:  # the dead letters must wait
             raise Unavailable(str(error)) from error
 
     async def delete_queue(
@@ -289,15 +299,14 @@ class ClusterTopology:
                 await check()
             lost = await self._declarations.delete_queue(name)
 
-        # Delete while holding the row's lock. Otherwise a client could declare the queue again at
-        # once, and that new queue would be deleted.
+        # Delete the queue in RabbitMQ while holding the lock on its row in the catalog. Otherwise a
+        # client could declare the queue again in between, and we would delete that new queue.
         await available(self._shared.locks.remove_queue(name, delete))
         await self.deleted(queue)
         return lost
 
     async def deleted(self, queue: Queue) -> None:
-        """Forget a queue that was deleted from the catalog and RabbitMQ, and notify the other
-        servers."""
+        """Forget a queue that was deleted, and notify the other servers."""
         async with self._changing:
             if self._broker.state.queues.get(queue.spec.name) is queue:
                 self.forget_queue(queue)
@@ -309,7 +318,7 @@ class ClusterTopology:
         exchanges: Iterable[ExchangeSpec],
         bindings: Iterable[Binding],
     ) -> None:
-        """Declare the queues, exchanges and bindings of another engine, keeping their owners.
+        """Declare the queues, exchanges and bindings that move here, keeping their owners.
 
         Raises `PreconditionFailed` if anything exists here with another owner or other settings.
         """
@@ -393,8 +402,10 @@ class ClusterTopology:
         await self._declarations.unbind(binding)
 
     async def _change(self, work: Awaitable[Any]) -> None:
-        """Await a change of exchanges or bindings in the catalog, reload, and notify the other
-        servers."""
+        """Await `work`, a change of exchanges or bindings in the catalog, and publicise it.
+
+        This reloads the local copy of the topology, and notifies the other servers.
+        """
         await available(work)
         await self.learn()
         self._notices.send(EXCHANGES)
@@ -409,15 +420,14 @@ def _passes(check: Callable[[Spec], object], spec: Spec) -> bool:
 
 
 def _is_update(before: QueueSpec, spec: QueueSpec) -> bool:
-    """Return whether `spec` is an update of the queue `before`, not a new queue of the
-    same name."""
+    """Return whether `spec` is an update of the queue `before`, not a new queue of its name."""
     if spec == before or (spec.declared is None and before.declared is not None):
         return False
     return as_declared(spec) == as_declared(before)
 
 
 async def _all(works: Iterable[Awaitable[None]]) -> None:
-    """Await all; then raise the first error."""
+    """Await all of `works` concurrently, and then raise the first error, if there is one."""
     for outcome in await asyncio.gather(*works, return_exceptions=True):
         if outcome is not None:
             raise outcome
@@ -426,8 +436,10 @@ async def _all(works: Iterable[Awaitable[None]]) -> None:
 def check_adopted(
     spec: QueueSpec | ExchangeSpec, existing: QueueSpec | ExchangeSpec | None
 ) -> None:
-    """Raise `PreconditionFailed` if the cluster has an `existing` object that differs
-    from `spec`."""
+    """Raise `PreconditionFailed` if the cluster has a queue or exchange that conflicts.
+
+    `spec` is about to be moved to the cluster, and `existing` is what has its name there, or None.
+    """
     if existing is not None and existing != spec:
         what = "queue" if isinstance(spec, QueueSpec) else "exchange"
         raise PreconditionFailed(

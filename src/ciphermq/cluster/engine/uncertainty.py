@@ -1,6 +1,6 @@
-"""Marks the refusals after which a batch may have been stored anyway.
+"""Marks the errors after which a refused batch may have been stored all the same.
 
-After a refusal without this mark, a sender concludes that its message was not stored.
+If an error lacks this mark, the sender concludes that its message was not stored.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from ciphermq.errors import Refused
 
 @dataclass(slots=True)
 class Uncertainty:
-    """A context manager that sets `maybe_stored` on a refusal raised in its block.
+    """A context manager that sets `maybe_stored` on a `Refused` error raised in its block.
 
-    It does so only if its own `maybe_stored` is true at that moment.
+    It does so only if its own attribute `maybe_stored` is True when the error is raised.
     """
 
     maybe_stored: bool

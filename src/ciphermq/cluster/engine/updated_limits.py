@@ -17,12 +17,16 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.queues import Queue
 
 _MEAN_WINDOW: Final = 1024
-"""The most batches over which the size of a queue's waiting batches is averaged."""
+"""The window of the moving average from which the size of a queue's waiting batches is estimated,
+in batches. The window is shorter if fewer batches wait.
+"""
 
 
 def check_update(before: QueueSpec, spec: QueueSpec) -> None:
-    """Raise `PreconditionFailed` if an update raises a limit above the one that
-    RabbitMQ enforces."""
+    """Raise `PreconditionFailed` if an update raises a limit above its declared value.
+
+    RabbitMQ would keep enforcing the declared value.
+    """
     for member in exceeded(spec):
         if member not in exceeded(before):
             raise PreconditionFailed(
@@ -34,12 +38,13 @@ def check_update(before: QueueSpec, spec: QueueSpec) -> None:
 
 
 def updated_ttl_ms(queues: Sequence[Queue]) -> int | None:
-    """Return the expiration for a new batch in these queues, or None if the batch needs none.
+    """Return the AMQP expiration for a new batch in these queues, or None if it needs none.
 
-    It needs one only if a queue was updated, because RabbitMQ knows the declared TTLs.
+    RabbitMQ applies the TTL with which a queue was declared. So a batch needs its own expiration
+    only if one of its queues has been updated since.
 
-    A message has one expiration for all its queues, so the longest TTL is used. A server that reads
-    the message earlier applies each queue's own TTL.
+    A message has one expiration for all its queues, so the longest TTL is used. If a server reads
+    the message before that expiration, it applies the queue's own TTL.
     """
     if all(queue.spec.declared is None for queue in queues):
         return None
@@ -60,12 +65,11 @@ class UpdatedLimits:
         return queue.spec.declared is not None and has_limit(queue.spec)
 
     async def admit(self, queues: Sequence[Queue], size: int) -> None:
-        """Raise `QueueFull` unless a batch of `size` bytes fits all queues. An empty queue takes
-        any.
+        """Raise `QueueFull` unless a batch of `size` bytes fits into all of the queues.
 
-        RabbitMQ reports how many batches are waiting, but not their size. So their size is
-        estimated from a moving average over about as many of the batches that this server admitted
-        last.
+        An empty queue accepts a batch of any size. RabbitMQ reports how many batches are waiting,
+        but not their size. So their size is estimated from a moving average of the batches that
+        this server has recently published to the queue.
         """
         means = []
         for queue in queues:

@@ -1,4 +1,4 @@
-"""The seam through which the engine loads its support for clients of CipherMQ 1.x."""
+"""The extension point through which the engine loads its support for CipherMQ 1.x clients."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ class EngineAccess:
     is_shared: Callable[[QueueReader], bool]
     """Whether other clients consume a reader's queue, too."""
     requeue_sealed: Callable[[QueueReader], Awaitable[None]]
-    """Requeues a reader's sealed messages that no client holds."""
+    """Requeues those of a reader's prefetched batches that are not in the 1.x format and that no
+    client holds.
+    """
 
 
 class V1Support(Protocol):
@@ -46,8 +48,10 @@ class V1Support(Protocol):
         """Publish a message, unless any server has stored it before."""
 
     def resend(self, client: str, batch_id: bytes) -> bool:
-        """Redeliver a client's message. Return False if it is not here, and other servers were
-        asked."""
+        """Redeliver a client's message, and return True if this server holds it.
+
+        Otherwise ask the other servers to redeliver it, and return False.
+        """
 
     def on_notice(self, notice: str) -> None:
         """Handle a server's notice about 1.x messages. Ignore other notices."""

@@ -13,7 +13,7 @@ A message is removed from the old engine only after the new engine has confirmed
 any moment loses no message, although it may duplicate a few, which an Inbox drops. Until the move
 is complete, the note says that it is under way, and each start continues it.
 
-`to_journal` is the way back. It leaves the emptied queues in RabbitMQ, because they may hold
-messages that are not visible yet. If such messages turn up, the server warns of them at its start,
-and another move fetches them.
+`to_journal` moves the queues from RabbitMQ back to a server's journal. It leaves the emptied queues
+in RabbitMQ, because they may hold unacked messages that are not visible yet. If such messages turn
+up, the server warns of them at its start, and another move fetches them.
 """

@@ -1,4 +1,4 @@
-"""Copies key records and metadata from a server's own catalog to the one that servers share."""
+"""Copies key records and metadata from a server's SQLite catalog to the shared PostgreSQL one."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def copy_keys(source: SqliteCatalog, target: PostgresCatalog) -> int:
             continue
         try:
             await target.put_key(entry.client, entry.version, record)
-        # The client has just registered a newer record at another server.
+        # The client has just registered a newer record at another server, so keep that one.
         except KeyRecordRolledBack:
             continue
         copied += 1

@@ -39,7 +39,8 @@ async def check_cluster(
 
     Raises `ClusterError` or `CatalogError` if RabbitMQ or PostgreSQL refuses the login, or if
     RabbitMQ denies a permission. Raises `PreconditionFailed` if a queue or exchange already exists
-    with other settings, or if leftovers of a move back are in the way.
+    with other settings, or if queues that an earlier move back to the journal has left in RabbitMQ
+    can't be reused.
     """
     connection = ClusterConnection(options, "check before a move")
     pool = PostgresPool(database)
@@ -78,9 +79,9 @@ async def check_cluster(
 async def _check_permissions(connection: ClusterConnection) -> None:
     """Raise `ClusterError` unless the user may configure, write and read queues of any name.
 
-    AMQP can't query permissions, so this tries them on two temporary queues. RabbitMQ names the
-    first, as it does a server's queue for notices. The second has a random name, and stands for any
-    client's queue.
+    AMQP can't query permissions, so this function tries them out on two temporary queues. The first
+    gets its name from RabbitMQ, like the queue on which a server hears from the other servers. The
+    second has a random name, and stands for any client's queue.
     """
     channel = await connection.channel()
     try:
@@ -99,10 +100,10 @@ async def _check_permissions(connection: ClusterConnection) -> None:
 async def _check_leftovers(
     options: ClusterOptions, database: DatabaseSection, contents: JournalContents
 ) -> None:
-    """Raise `PreconditionFailed` if queues left in RabbitMQ by a move back can't be reused as they
-    are.
+    """Raise `PreconditionFailed` if queues left by an earlier move can't be reused as they are.
 
-    Only an operator can see whether such queues are really empty, so they are never deleted here.
+    A move from RabbitMQ back to the journal leaves the emptied queues in RabbitMQ. Only an operator
+    can see whether they are really empty, so they are never deleted here.
     """
     here = {spec.name: spec for spec in contents.queues}
     problems = []
@@ -118,8 +119,9 @@ async def _check_leftovers(
             elif here[spec.name] != spec:
                 problems.append(f"{spec.name!r} has another owner or other settings here")
             elif await cluster.payloads.has_manifest(spec.name):
-                # Settling that old manifest would delete the payload's chunks, although queues in
-                # the journal may still need them.
+                # The RabbitMQ queue still holds the manifest of a large payload. Acking that old
+                # manifest would delete the payload's chunks, although queues in the journal may
+                # still need them.
                 problems.append(f"{spec.name!r} still has a large payload there")
     if problems:
         raise PreconditionFailed(
@@ -138,8 +140,8 @@ def _listed(problems: list[str]) -> str:
 async def check_alone(options: ClusterOptions, database: DatabaseSection) -> bool:
     """Check that no other server uses the cluster, and return whether it has queues to move.
 
-    Leftovers of an earlier move count even if they seem empty, because only reading a queue shows
-    that for certain.
+    The emptied queues that an earlier move has left in RabbitMQ count too, even if they seem empty.
+    Only reading a queue shows for certain that it is empty.
 
     Raises `PreconditionFailed` if several servers use it, and `ClusterError` or `CatalogError` if
     RabbitMQ or PostgreSQL doesn't let this server in.
@@ -181,7 +183,7 @@ async def _cluster(
 
 
 async def _refusals(checks: Iterable[Awaitable[None]]) -> list[str]:
-    """Await the checks and return the texts of their refusals. Any other error is raised."""
+    """Await the checks, and return the message of each `Refused`. Raise any other error."""
     problems = []
     for outcome in await asyncio.gather(*checks, return_exceptions=True):
         if isinstance(outcome, Refused):

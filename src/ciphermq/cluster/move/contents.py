@@ -1,4 +1,4 @@
-"""Reads what a journal holds."""
+"""Reads the declarations in a broker's journal, and counts its messages."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _TOPOLOGY: Final = frozenset(
 
 
 class JournalContents(NamedTuple):
-    """The declarations in a journal."""
+    """The queues, exchanges and bindings that are declared in a journal."""
 
     queues: list[QueueSpec]
     """The declared queues, except the queues for chunks of large payloads."""
@@ -42,7 +42,7 @@ class JournalContents(NamedTuple):
 
 
 class _NoJournal:
-    """A `JournalPort` that can't be written, for replaying a journal's topology."""
+    """A `JournalPort` that refuses writes, for a broker that only replays declarations."""
 
     def append(self, kind: int, meta: bytes, payload: Sealed | None = None) -> int:
         raise InternalError("a journal that is only read can't be written")
@@ -53,7 +53,7 @@ class _NoJournal:
 
 
 def read_topology(directory: Path) -> JournalContents:
-    """Return the declarations in a journal, which are empty if there is no journal.
+    """Return the queues, exchanges and bindings in a journal, or none if there is no journal.
 
     The journal's broker may be running meanwhile.
     """

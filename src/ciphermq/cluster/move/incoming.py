@@ -1,4 +1,4 @@
-"""Takes queues and their messages over from another engine."""
+"""Receives queues and their messages into the cluster, when they are moved from a journal."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 
 _QUEUE: Final = "\x00"
-"""The prefix that turns a queue's name into a sender's name for the publisher, which then keeps the
-queue's batches in order. No client's name contains it."""
+"""A prefix that turns a queue's name into a made-up sender name. The publisher keeps each sender's
+batches in order, so this keeps a moved queue's batches in order. No real client's name contains
+this character.
+"""
 _DEFAULTS: Final = QueueSpec("")
 
 
 class IncomingQueues:
-    """Declares another engine's queues in the cluster, and publishes its batches with
-    their state."""
+    """Declares a journal's queues in the cluster, and publishes their batches to RabbitMQ."""
 
     def __init__(
         self,
@@ -35,8 +36,7 @@ class IncomingQueues:
         published: Dedup,
         clock: BrokerClock,
     ) -> None:
-        """Connect to the engine's other parts. `published` is this engine's index for
-        deduplication."""
+        """Connect to the engine's other parts. `published` is the deduplication index."""
         self._topology = topology
         self._declarations = declarations
         self._publisher = publisher
@@ -44,11 +44,12 @@ class IncomingQueues:
         self._clock = clock
         self._count = 0
         self._cannot_fill_up: set[str] = set()
-        """The queues that are known to have space for all moved messages: they have no limit, or
-        they were empty and have the same limits as in the old engine."""
+        """The queues that are known to have space for all the messages that move to them. Either
+        they have no limit, or they were empty and have the same limits as in the journal.
+        """
 
     def remember(self, published: Iterable[DedupRecord]) -> None:
-        """Remember batches that were published at the other engine."""
+        """Add the batches that the former engine has accepted to the deduplication index."""
         for record in published:
             self._published.replay(record, 0)
         self._published.recovered(self._clock.steady())
@@ -66,11 +67,11 @@ class IncomingQueues:
         await self._topology.adopt(queues, exchanges, bindings)
 
     def trust(self, queue: str) -> None:
-        """Note that a queue has enough capacity for all its moved messages."""
+        """Record that a queue is known to have space for all the messages that move to it."""
         self._cannot_fill_up.add(queue)
 
     async def cannot_fill_up(self, spec: QueueSpec) -> bool:
-        """Return whether a queue is certain to have space for all its moved messages."""
+        """Return whether a queue is certain to have space for all messages that move to it."""
         await self.capacity(spec, 1)
         return spec.name in self._cannot_fill_up
 
@@ -94,10 +95,10 @@ class IncomingQueues:
         return most
 
     async def put(self, entry: QueueEntry, sealed: Sealed) -> None:
-        """Store a batch in the queue of the same name, with its history and its remaining time to
-        live.
+        """Publish a batch from the journal to the RabbitMQ queue of the same name.
 
-        Raises the errors of `ConfirmedPublisher.publish`.
+        The batch keeps its delivery history and its remaining time to live. Raises the errors of
+        `ConfirmedPublisher.publish`.
         """
         self._count += 1
         state, ends_ms, queue = messages.state_of(entry), entry.expires_ms, entry.queue.spec.name

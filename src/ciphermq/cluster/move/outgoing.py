@@ -1,4 +1,4 @@
-"""Reads the queues of a cluster whose servers have stopped, for an engine that takes them over.
+"""Reads the queues of a cluster whose servers have stopped, to move them to a journal.
 
 No queue is deleted here, because RabbitMQ may still hold unacknowledged messages for a consumer on
 a crashed node, or for a server that is cut off. AMQP 0.9.1 doesn't reveal such messages: a declare
@@ -37,18 +37,18 @@ from ciphermq.protocol.topology import ExchangeSpec
 _CONCURRENCY: Final = 16
 
 OWN_QUEUES: Final = (EXPIRED, DUE, *(spec.name for spec in delays.QUEUES))
-"""The servers' own queues, which may hold expired or delayed batches of any other queue."""
+"""The servers' internal queues, which may hold expired or delayed batches of any other queue."""
 
 
 class ClusterQueues:
     """Reads a cluster's declarations, and the messages in its queues."""
 
     def __init__(self, options: ClusterOptions, topology: PostgresTopology) -> None:
-        """Prepare the connections. The catalog that `topology` belongs to must be started first."""
+        """Prepare the connections. The caller must first start the catalog behind `topology`."""
         self._connection = ClusterConnection(options, "move")
         self._declarations = Declarations(self._connection)
-        # The publisher gets its own connection, because it aborts the connection to a node that is
-        # slow to confirm. That must not interrupt the reading.
+        # Give the publisher its own connection. The publisher aborts its connection if a node is
+        # slow to confirm, and that must not interrupt our reading of the queues.
         self._marking = ClusterConnection(options, "marks of a move")
         self._publisher = ConfirmedPublisher(self._marking, options.timeout)
         self._shared = topology
@@ -56,30 +56,37 @@ class ClusterQueues:
         self._set_aside_queue = SetAsideQueue(self._declarations, self._publisher)
 
     async def start(self) -> SharedTopology:
-        """Connect; return what is declared. Raises `ClusterError` or `CatalogError`."""
+        """Connect, and return the cluster's queues, exchanges and bindings.
+
+        Raises `ClusterError` or `CatalogError`.
+        """
         await self._connection.open()
         await self._shared.start()
         return await self.declared()
 
     async def declared(self) -> SharedTopology:
-        """Return what is declared now. Raises `CatalogError`."""
+        """Return the cluster's queues, exchanges and bindings. Raises `CatalogError`."""
         return await self._shared.read()
 
     async def stop(self) -> None:
-        """Close the connection; RabbitMQ keeps what was not acknowledged."""
+        """Close the connections. RabbitMQ requeues any messages that were not acknowledged."""
         await asyncio.gather(self._marking.close(), self._connection.close())
 
     async def servers(self) -> int:
-        """Return how many servers of the cluster are running, by counting the consumers of
-        `EXPIRED`."""
+        """Return how many servers of the cluster are running.
+
+        Every server consumes the queue `EXPIRED`, so this counts that queue's consumers.
+        """
         try:
             return (await self._declarations.exact_counts(EXPIRED)).consumers
         except NotFound:
             return 0
 
     async def batches(self, queues: Iterable[str]) -> dict[str, int]:
-        """Return how many batches wait in each of `queues` that exists. A count may wrongly
-        be 0."""
+        """Return how many batches wait in each of `queues` that exists.
+
+        RabbitMQ may wrongly report 0 for a queue whose leader is slow.
+        """
         found: dict[str, int] = {}
         slots = asyncio.Semaphore(_CONCURRENCY)
 
@@ -115,10 +122,10 @@ class ClusterQueues:
             await close_channel(channel)
 
     async def set_aside(self, message: DeliveredMessage) -> None:
-        """Store a message that is no batch in the set-aside queue."""
+        """Store a message that is not a CipherMQ batch in the queue for such messages."""
         await self._set_aside_queue.keep(message)
 
-    # --- the end ------------------------------------------------------------------------------
+    # --- finishing the move -------------------------------------------------------------------
 
     async def remove_exchange(self, spec: ExchangeSpec) -> None:
         """Delete an exchange and its bindings, in RabbitMQ and for all servers."""
@@ -127,38 +134,42 @@ class ClusterQueues:
         await available(self._shared.remove(spec))
 
     async def keep_servers_out(self) -> None:
-        """Record the move back in the catalog, so that other servers refuse to start on these
-        queues."""
+        """Record that the queues have moved to a journal, so that other servers refuse to start."""
         await available(self._shared.set_moved_back(moved=True))
 
     async def leave(self, queues: list[str]) -> None:
-        """Mark these emptied queues as leftovers."""
+        """Record that these queues have been emptied, but still exist in RabbitMQ."""
         await available(self._shared.leave(queues))
 
     async def leftovers(self) -> set[str]:
-        """Return the queues that an earlier move has left. Raises `CatalogError`."""
+        """Return the emptied queues that an earlier move left in RabbitMQ.
+
+        Raises `CatalogError`.
+        """
         return await self._shared.leftovers()
 
     async def forget_removed(self) -> None:
-        """Forget the leftovers that an operator has removed in RabbitMQ, and their payloads.
+        """Remove from the catalog the emptied queues that an operator has deleted in RabbitMQ.
 
-        Raises `Unavailable` or `CatalogError`.
+        The large payloads that only those queues held are deleted too. Raises `Unavailable` or
+        `CatalogError`.
         """
         names = await self.leftovers()
         removed = list(names - (await self.batches(names)).keys())
-        # An expired or delayed batch waits outside its queue, and still needs that queue's
-        # settings. So forget nothing while there may be such batches.
+        # An expired or delayed batch waits in one of the servers' internal queues, and still needs
+        # the settings of its own queue. So remove nothing while there may be such batches.
         if removed and not await self._has_own_batches():
             await self._shared.forget(removed)
             await self.payloads.clean(now_ms(), 0)
 
     async def _has_own_batches(self) -> bool:
-        """Return whether the servers' own queues may hold any batch."""
+        """Return whether the internal queues for expired and delayed batches may hold any batch."""
         for name in OWN_QUEUES:
             with suppress(NotFound):
                 waiting, consumers = await self._declarations.exact_counts(name)
-                # A consumer may hold unacked batches. But the consumers of `EXPIRED` and `DUE` are
-                # running servers, which forward batches at once.
+                # RabbitMQ's count leaves out unacked batches, so a queue with a consumer may not be
+                # empty. The exceptions are `EXPIRED` and `DUE`. Their consumers are running
+                # servers, which forward batches at once.
                 if waiting or (consumers and name not in (EXPIRED, DUE)):
                     return True
         return False

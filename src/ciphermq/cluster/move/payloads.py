@@ -1,8 +1,8 @@
 """Moves the chunks of large payloads between a journal and PostgreSQL.
 
-A payload is copied chunk by chunk before any of its manifests moves. It is removed from the old
-engine only after its last manifest has moved. So a crash at any moment loses nothing, and the next
-start continues after the last chunk that was copied.
+A payload is copied chunk by chunk before any of its manifests (the messages that describe it)
+moves. It is removed from the old engine only after its last manifest has moved. So a crash at any
+moment loses nothing, and the next start continues after the last chunk that was copied.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _log = get_logger("move")
 
 
 class PayloadsToCluster:
-    """The large payloads of a journal, on their way to PostgreSQL.
+    """Moves the large payloads of a journal to PostgreSQL.
 
     All methods raise `Unavailable` when the database fails, and can be called again then.
     """
@@ -63,21 +63,22 @@ class PayloadsToCluster:
                 await self._complete(each.name)
         for name in here:
             if self._source.has_manifest(name):
-                # If a move back was reversed, other queues in RabbitMQ may still have the manifest.
-                # The last ack there must not delete the chunks before the journal's manifests have
-                # moved.
+                # The payload may still be in PostgreSQL, if a move to the journal was reversed
+                # halfway. RabbitMQ's queues may then still have copies of its manifest. Acking the
+                # last of those must not delete the chunks before the journal's copies have moved
+                # too.
                 await available(self._target.hold(name, self._clock()))
             await available(self._target.declare(name, self._clock(), PayloadState.MOVING))
 
     async def move_unfinished(self) -> None:
-        """Move the payloads that have no manifest yet, the smallest first."""
+        """Move the payloads that their senders are still uploading, the smallest first."""
         for name in sorted(self._source.unfinished_payloads(), key=self._source.chunks):
             await self._copy(name)
             await available(self._target.reopen(name, self._clock()))
             self._source.remove_payload(name)
 
     async def before(self, entry: QueueEntry, placed_ms: int) -> None:
-        """Copy the payload of a batch that is about to move, if the batch is a manifest."""
+        """If a batch that is about to move is a large payload's manifest, copy its chunks first."""
         if (name := self._source.payload_queue(entry)) is not None:
             await self._copy(name)
             await available(self._target.place_moved(name, entry.queue.spec.name, placed_ms))
@@ -117,7 +118,7 @@ class PayloadsToCluster:
 
 
 class PayloadsToJournal:
-    """The large payloads of a cluster, on their way to a journal.
+    """Moves the large payloads of a cluster from PostgreSQL to a journal.
 
     All methods raise `Unavailable` when the database fails, and can be called again then.
     """
@@ -138,8 +139,10 @@ class PayloadsToJournal:
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def begin(self) -> None:
-        """Announce the unfinished payloads to the journal, so that their senders wait for
-        the move."""
+        """Declare in the journal the payloads that their senders are still uploading.
+
+        Those senders then wait until the chunks that they have already sent have moved.
+        """
         for each in await available(self._source.live()):
             if each.state == PayloadState.OPEN:
                 await self._declare(each.name)
@@ -147,7 +150,7 @@ class PayloadsToJournal:
                 self._unfinished.append(each.name)
 
     async def move_unfinished(self) -> None:
-        """Move the payloads that have no manifest yet."""
+        """Move the payloads that their senders are still uploading."""
         while self._unfinished:
             name = self._unfinished[0]
             await self._copy(name)
@@ -159,13 +162,13 @@ class PayloadsToJournal:
     async def moving(
         self, queue: str, batches: Sequence[MovedBatch]
     ) -> AsyncIterator[Sequence[MovedBatch]]:
-        """Wrap the storing of `batches` in `queue`, to move the payloads of any manifests among
-        them.
+        """Move the large payloads of any manifests in `batches`, around a block that stores them.
 
-        The payloads are copied before the block, and their places in PostgreSQL are settled after
-        it.
+        The payloads' chunks are copied to the journal before the block. After the block, PostgreSQL
+        is told that the manifests have left `queue`.
 
-        Yields the batches to store, which leave out manifests that were already acknowledged.
+        Yields the batches that the block should store. Manifests that were already acknowledged are
+        left out.
         """
         places: list[tuple[str, int]] = []
         left = []
@@ -191,14 +194,14 @@ class PayloadsToJournal:
                 self._target.incoming.release_payload(name)
 
     async def end(self) -> None:
-        """Delete the chunks in PostgreSQL, except for payloads whose manifest may still turn up."""
+        """Delete the chunks in PostgreSQL, except where RabbitMQ may still have the manifest."""
         for each in await available(self._source.live()):
             if each.state == PayloadState.MOVING:  # a move to the cluster was reversed
                 await available(
                     self._source.manifest_confirmed(each.name, self._clock(), PayloadState.MOVING)
                 )
-        # The rows of ended payloads are kept, so that a late copy of a manifest is recognised as a
-        # duplicate.
+        # Delete only chunks. Keep the rows of the payloads that no queue holds any more, so that a
+        # late copy of a manifest is recognised as a duplicate.
         await available(self._source.clean(self._clock(), 0))
 
     async def _declare(self, name: str) -> None:

@@ -1,4 +1,4 @@
-"""Tracks the progress of a move, and writes it to the move's note twice a second."""
+"""Tracks the progress of a move between engines, and writes it to a file twice a second."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _log = get_logger("move")
 
 
 class LeftMessages(NamedTuple):
-    """The messages that have not moved yet."""
+    """The numbers of messages that have not moved to the new engine yet."""
 
     to_move: int
     """The number of messages that can move, including the delayed ones."""
@@ -33,7 +33,7 @@ class LeftMessages(NamedTuple):
 
 
 class MoveProgress:
-    """Keeps the note of a move up to date."""
+    """Keeps the file up to date from which `ciphermq engine move` reads the move's progress."""
 
     def __init__(self, file: MoveFile, note: MoveNote, left: Callable[[], LeftMessages]) -> None:
         self._file = file
@@ -49,7 +49,7 @@ class MoveProgress:
         self.problem = ""
         """Why the move is stalled, or "" if it is not."""
         self.finishing = False
-        """Whether the move is winding down, so that no further queue may begin to move."""
+        """Whether the move is being wound down. If so, no further queue may begin to move."""
         self._partly_moved: set[str] = set()
         self.roomy = set(note.roomy)
         """The partly moved queues that are known to have space in the new engine for all their
@@ -68,8 +68,8 @@ class MoveProgress:
     async def stop(self) -> None:
         """Stop the regular writes, and write the progress once more unless the move is complete."""
         if self._task is not None:
-            # Cancel only between two writes. A cancelled write could be dropped, or could finish
-            # after the final one.
+            # Take the lock, so that the task is cancelled only between two writes. A cancelled
+            # write could be dropped, or could finish after the final write below and overwrite it.
             async with self._writing:
                 self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)

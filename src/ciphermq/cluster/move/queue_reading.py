@@ -23,14 +23,16 @@ from ciphermq.errors import QueueFull, Unavailable
 _PREFETCH: Final = 256
 _RETRY_DELAY: Final = 0.1
 _IDLE_TIMEOUT: Final = 5.0
-"""Seconds without a message after which another server is assumed to have taken the marker."""
+"""Seconds without a message after which we assume that another server has consumed the marker, the
+message that we published to find the queue's end.
+"""
 
 _MARK: Final = "ciphermq-mark"
-"""The header that identifies a marker message."""
+"""The header that identifies a marker: a message that we publish to find a queue's end."""
 
 
 class QueueReading:
-    """Reads one queue's messages in order, up to a marker that it publishes behind them."""
+    """Reads all messages of a queue in order, until a marker message shows the queue's end."""
 
     def __init__(self, queue: str, channel: Channel, publisher: ConfirmedPublisher) -> None:
         self._queue = queue
@@ -42,10 +44,12 @@ class QueueReading:
         self._marking: asyncio.Task[None] | None = None
         self._ended = False
         self.old_marks = 0
-        """The number of markers found from earlier readings that were interrupted."""
+        """The number of marker messages that were found from earlier, interrupted readings of the
+        queue.
+        """
 
     async def begin(self) -> None:
-        """Start consuming the queue, and start publishing the marker."""
+        """Start consuming the queue, and start publishing the message that marks its end."""
         await self._channel.basic_qos(prefetch_count=_PREFETCH)
         await self._channel.basic_consume(self._queue, self._deliver)
         self._marking = asyncio.get_running_loop().create_task(self._put_mark())
@@ -94,8 +98,10 @@ class QueueReading:
         return found, tag
 
     async def _wait(self) -> None:
-        """Wait for a message. Raise `Unavailable` if the marker was published but
-        doesn't arrive."""
+        """Wait for the next message.
+
+        Raises `Unavailable` if the end marker was published but doesn't arrive.
+        """
         try:
             async with asyncio.timeout(_IDLE_TIMEOUT):
                 await self._more.wait()
@@ -106,7 +112,7 @@ class QueueReading:
                 ) from None
 
     def _check(self) -> None:
-        """Raise an error if the marker can no longer arrive."""
+        """Raise an error if the end marker can no longer arrive."""
         if self._channel.is_closed:
             raise Unavailable(f"queue {self._queue!r} can't be read: the connection is lost")
         if self._marking is not None and self._marking.done():
@@ -117,6 +123,6 @@ class QueueReading:
         await self._channel.basic_ack(tag, multiple=True, wait=False)
 
     async def end(self) -> None:
-        """Stop trying to publish the marker, if that has not succeeded yet."""
+        """Stop trying to publish the end marker, if that has not succeeded yet."""
         if self._marking is not None:
             await end_tasks(self._marking)

@@ -1,4 +1,4 @@
-"""The commands with which an operator checks and removes the leftover queues of a move back."""
+"""The rabbitmqctl commands that check and delete the queues that a move has left in RabbitMQ."""
 
 from __future__ import annotations
 

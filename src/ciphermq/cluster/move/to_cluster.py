@@ -1,4 +1,4 @@
-"""Moves what is in a journal to a RabbitMQ cluster, while the cluster's engine serves clients."""
+"""Moves a journal's queues to a RabbitMQ cluster, while the cluster's engine serves clients."""
 
 from __future__ import annotations
 
@@ -46,9 +46,10 @@ _log = get_logger("move")
 
 
 class MoveToCluster:
-    """A move from `source` to `target`, which the server runs beside its clients.
+    """Moves the queues from the embedded engine `source` to the cluster's engine `target`.
 
-    `source` serves no clients, and this object starts and stops it.
+    `target` serves the clients meanwhile. `source` serves none, and this object starts and stops
+    it.
     """
 
     def __init__(
@@ -101,10 +102,10 @@ class MoveToCluster:
             await self._catalogs[0].stop()
 
     async def start(self, on_failure: Callable[[Exception], None]) -> None:
-        """Declare the topology at the new engine, which must be running, and begin to move
-        messages.
+        """Declare the queues at the new engine, and begin to move their messages.
 
-        `on_failure` is called if the move fails and can only continue at the next start.
+        The new engine must be running. `on_failure` is called if the move fails and can only
+        continue at the server's next start.
         """
         source, target = self._source, self._target
         target.arrivals.moving = True
@@ -127,13 +128,15 @@ class MoveToCluster:
         """Declare the journal's queues, exchanges and bindings at the new engine."""
         outgoing, incoming = self._outgoing, self._target.incoming
         if self._begun:
-            # Don't recreate anything that clients have deleted since the move began.
+            # We are resuming the move, so everything was declared in an earlier run, and clients
+            # may have deleted some of it since. Declare only the queues that still have messages to
+            # move.
             left = [each for each in outgoing.queues() if outgoing.messages(each.name)]
             try:
                 await incoming.declare(left)
             except PreconditionFailed as error:
-                # Somebody has replaced such a queue with a new one of the same name. The new queue
-                # gets the messages.
+                # Somebody has replaced one of these queues with a new one of the same name. The new
+                # queue gets the messages.
                 _log.warning("a queue has changed since the move began", reason=str(error))
         else:
             await incoming.declare(outgoing.queues(), outgoing.exchanges(), outgoing.bindings())
@@ -204,7 +207,10 @@ class MoveToCluster:
         self._target.arrivals.done(name)
 
     def _fits_with_duplicates(self, spec: QueueSpec) -> bool:
-        """Return whether a queue's limits allow all its messages, plus duplicates after a crash."""
+        """Return whether a queue's limits leave space for duplicates on top of its messages.
+
+        A crash during the move can cause some batches to be published twice.
+        """
         outgoing, name = self._outgoing, spec.name
         return (
             outgoing.bytes(name) + 2 * _WINDOW_BYTES <= spec.max_bytes
@@ -212,7 +218,7 @@ class MoveToCluster:
         )
 
     async def _move_entries(self, entries: list[QueueEntry]) -> None:
-        """Publish batches in order, and remove each when it is confirmed."""
+        """Publish batches in order, and remove each from the journal when RabbitMQ confirms it."""
         loading = [self._outgoing.load(entry) for entry in entries]
         loaded = await asyncio.gather(*loading, return_exceptions=True)
         left: list[tuple[QueueEntry, Sealed]] = []
@@ -291,7 +297,7 @@ class MoveToCluster:
             except Refused as error:
                 self._progress.problem = str(error)
 
-    # --- the end ------------------------------------------------------------------------------
+    # --- finishing the move -------------------------------------------------------------------
 
     async def _finish(self) -> None:
         kept = self._outgoing.kept

@@ -1,4 +1,4 @@
-"""Moves what is in a RabbitMQ cluster to the journal, while the embedded engine serves clients."""
+"""Moves a RabbitMQ cluster's queues to a journal, while the embedded engine serves clients."""
 
 from __future__ import annotations
 
@@ -30,12 +30,16 @@ _CONCURRENT_QUEUES: Final = 8
 _POLL_INTERVAL: Final = 0.25
 _STOP_TIMEOUT: Final = 10.0
 _SETTLE_TIME: Final = 1.0
-"""Seconds without a new message after which no more are expected."""
+"""Seconds without a further expired or delayed message after which the move expects no more."""
 _SETTLE_TIME_IF_MISSING: Final = 60.0
-"""The settle time if fewer messages have arrived than were counted. It is long because RabbitMQ may
-be slow, and messages that arrive later would need another move."""
+"""How long the move waits for further expired or delayed messages if fewer messages have arrived
+than it counted at its start. The wait is long because RabbitMQ may be slow, and a message that
+arrived later would need another move.
+"""
 _DISCONNECT_TIMEOUT: Final = 5.0
-"""Seconds within which RabbitMQ notices that this server's former engine has left."""
+"""Seconds to wait for RabbitMQ to notice that this server has disconnected. Until then, the
+server's own former consumer looks like another server.
+"""
 
 _LAST: Final = (EXPIRED, DUE)
 """The queues to which RabbitMQ moves expired and delayed messages. They are emptied last, because
@@ -45,7 +49,7 @@ _log = get_logger("move")
 
 
 class MoveToJournal:
-    """A move from `source` to `target`, which the server runs beside its clients."""
+    """Moves the queues from the cluster `source` to the embedded engine `target`."""
 
     def __init__(
         self, file: MoveFile, note: MoveNote, source: ClusterQueues, target: EmbeddedEngine
@@ -71,12 +75,12 @@ class MoveToJournal:
         """Do nothing: the catalog stays in PostgreSQL."""
 
     async def start(self, on_failure: Callable[[Exception], None]) -> None:
-        """Declare the topology at the new engine, which must be running, and begin to move
-        messages.
+        """Declare the queues at the new engine, and begin to move their messages.
 
-        `on_failure` is called if the move fails and can only continue at the next start. Raises
-        `PreconditionFailed` if other servers use the cluster. But if the move began in an earlier
-        run, it waits for those servers to stop instead.
+        The new engine must be running. `on_failure` is called if the move fails and can only
+        continue at the server's next start. Raises `PreconditionFailed` if other servers use the
+        cluster. But if the move began in an earlier run, it waits for those servers to stop
+        instead.
         """
         self._shared = await self._source.start()
         self._leftovers = await self._source.leftovers()
@@ -110,7 +114,9 @@ class MoveToJournal:
     async def _declare(self) -> None:
         """Declare the cluster's queues, exchanges and bindings at the new engine."""
         queues, exchanges, bindings = self._shared
-        # Don't needlessly recreate anything that clients have deleted here since the move began.
+        # Some queues were declared here by an earlier run or an earlier move, and clients may have
+        # deleted them since. Recreate such a queue only if it is needed, for its messages or its
+        # bindings.
         known = {each.name for each in queues} if self._begun else self._leftovers
         bound = set() if self._begun else {each.queue for each in bindings}
         for each in queues:
@@ -121,9 +127,9 @@ class MoveToJournal:
             await self._target.incoming.declare(new, exchanges, bindings)
 
     async def _declare_unless_replaced(self, spec: QueueSpec) -> None:
-        """Declare a queue that may have been replaced here since the move began.
+        """Declare a queue, unless a client has declared another queue of its name here.
 
-        If its settings differ, the existing queue gets the messages.
+        In that case, the client's queue gets the messages.
         """
         try:
             await self._target.incoming.declare([spec])
@@ -168,7 +174,7 @@ class MoveToJournal:
         await self._finish()
 
     async def _finish(self) -> None:
-        """Remove the cluster's exchanges and unneeded chunks, and mark its queues as leftovers."""
+        """Delete the cluster's exchanges and unneeded chunks, and mark its queues as emptied."""
         if self._progress.finishing:
             return
         for spec in self._shared.exchanges:
@@ -182,7 +188,7 @@ class MoveToJournal:
             _log.info("all messages are in the journal", moved=self._progress.moved)
 
     async def _for_each(self, names: list[str], work: Callable[[str], Awaitable[None]]) -> None:
-        """Do `work` for each queue, some at a time."""
+        """Await `work` for each queue, with up to `_CONCURRENT_QUEUES` queues at a time."""
         left = iter(names)
 
         async def do_some() -> None:
@@ -218,9 +224,9 @@ class MoveToJournal:
     async def _read_expired(self) -> None:
         """Move the messages of the queues `EXPIRED` and `DUE`, until none has arrived for a while.
 
-        RabbitMQ removes expired messages from their queue all at once, but forwards them one by
-        one. Without this wait, the messages that it has not forwarded yet would be left behind. The
-        wait also gives RabbitMQ time to requeue the messages of a lost connection.
+        RabbitMQ removes expired messages from their queue all at once, but forwards them to
+        `EXPIRED` one by one. Without this wait, the messages that it has not forwarded yet would be
+        left behind. The wait also gives RabbitMQ time to requeue the messages of a lost connection.
         """
         loop = asyncio.get_running_loop()
         since = loop.time()
@@ -236,8 +242,9 @@ class MoveToJournal:
                 since = loop.time()
 
     async def _empty_again(self, name: str) -> None:
-        """Read a queue until nothing comes out of it any more."""
-        # A server that was started meanwhile could hold messages, which would then be left behind.
+        """Move a queue's messages again and again, until a pass finds none."""
+        # Check again that no other server is running. One that was started meanwhile could hold
+        # unacked messages, which would then be left behind.
         await self._require_alone()
         while await self._empty(name):
             pass
@@ -274,7 +281,7 @@ class MoveToJournal:
             self._batches[counted] = max(0, self._batches.get(counted, 0) - 1)
 
     async def _store(self, name: str, found: list[DeliveredMessage]) -> None:
-        """Store messages durably in their queue."""
+        """Store messages from RabbitMQ durably in the journal's queues."""
         batches: dict[str, list[MovedBatch]] = {}
         for message in found:
             state = messages.read(message.header.properties)
@@ -282,8 +289,9 @@ class MoveToJournal:
                 await self._source.set_aside(message)
                 continue
             if is_foreign(bytes.fromhex(state.id)):
-                # Raise now if the 1.x extension is missing, before anything is stored. Otherwise
-                # each start would store the other messages again.
+                # This is a 1.x message, and `foreign_kind` raises an error if the 1.x extension is
+                # missing. Raise it before anything is stored. Otherwise each start of the server
+                # would store the other messages again.
                 foreign_kind()
             batch = MovedBatch(
                 messages.stored_fields(state, len(message.body)),
@@ -303,7 +311,6 @@ class MoveToJournal:
                 self._progress.moved += sum(each.live.bit_count() for each in some)
 
     async def _declare_again(self, queue: str) -> None:
-        """Redeclare a queue that was deleted here, because the cluster still has messages
-        for it."""
+        """Declare again a queue that a client has deleted, because RabbitMQ has messages for it."""
         known = [spec for spec in self._shared.queues if spec.name == queue]
         await self._target.incoming.declare(known)

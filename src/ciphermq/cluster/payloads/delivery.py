@@ -1,4 +1,4 @@
-"""Serves the chunks of payloads, and deletes them when no queue holds their manifests any more."""
+"""Serves the chunks of large payloads, and deletes them when no queue needs them any more."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _log = get_logger("engine")
 
 
 class PayloadDelivery:
-    """Serves and cleans up the payloads whose manifests are in RabbitMQ."""
+    """Serves the chunks of large payloads from PostgreSQL, and cleans up unneeded chunks."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class PayloadDelivery:
     # --- receiving ----------------------------------------------------------------------------
 
     async def read(self, owner: object, tag: int, number: int) -> Sealed:
-        """Return a chunk of the payload whose manifest is the unacked delivery `tag`."""
+        """Return a chunk of the large payload that the unacked delivery `tag` describes."""
         batch = self._broker.reading(owner, tag, self._clock.steady()).batch
         name = _name(batch)
         sealed = await available(self._store.read(name, number))
@@ -77,7 +77,7 @@ class PayloadDelivery:
         raise rules.no_such_chunk(found.chunks, number)
 
     def is_duplicate(self, entry: QueueEntry) -> bool:
-        """Return whether a manifest duplicates one that is already in the same reader's queue.
+        """Return whether `entry` is a large payload's manifest that is already in its queue.
 
         That happens when a sender got no answer and published the manifest again. One copy is
         enough, so the duplicate is acknowledged here.
@@ -95,12 +95,15 @@ class PayloadDelivery:
         return True
 
     def _settled(self, batch: StoredBatch, origin: Origin) -> None:
-        """Record in PostgreSQL that a message that may be a manifest has left its queue, then ack
-        it."""
+        """Record in PostgreSQL that a settled manifest has left its queue, and then ack it.
+
+        An ordinary message whose id only looks like a manifest's takes this path too.
+        """
         channel = origin.reader.channel
 
         async def settle() -> None:
-            # The server is stopping, so RabbitMQ will redeliver the manifest.
+            # `Unavailable` gets here only if the server is stopping. Then don't ack, and RabbitMQ
+            # will redeliver the manifest.
             with suppress(Unavailable):
                 await self._leave(_name(batch), (origin.queue, origin.state.placed_ms))
                 if origin.reader.channel is channel:
@@ -109,7 +112,10 @@ class PayloadDelivery:
         self._track(settle())
 
     async def moved(self, entry: QueueEntry, queue: str, state: BatchState) -> None:
-        """Record that a possible manifest was republished, to another queue or to the same one."""
+        """If `entry` may be a large payload's manifest, record that it was republished.
+
+        `queue` is where the copy went, which may be the queue that the manifest came from.
+        """
         batch = entry.batch
         if batch.count > 1 or not naming.may_be_manifest(batch.id):
             return
@@ -118,25 +124,25 @@ class PayloadDelivery:
             return
         before = (origin.queue, origin.state.placed_ms)
         if place == before:
-            # The manifest has the same place as before. So only acknowledge the original, without
-            # settling the place.
+            # The copy went back to the same queue, so the record in PostgreSQL is still right. Only
+            # ack the original. Settling it in the usual way would record that the manifest has left
+            # the queue.
             self._delivered.disown(batch.seq)
             origin.reader.ack(origin.tag)
         else:
-            # Only add the new place. The old place is settled once all copies are published, and
-            # other copies may still be pending.
+            # Only record the new queue. Copies for other queues may still be pending, so the old
+            # queue's record is settled later, when all copies are published.
             await self._note(lambda: self._store.place(_name(batch), [place]))
 
     async def redriven(self, state: BatchState, before: str, queue: str, at_ms: int) -> None:
-        """Record that a dead letter moved from the queue `before` to `queue`, if it may be a
-        manifest."""
+        """If a dead letter may be a manifest, record that it moved from `before` to `queue`."""
         batch = int(state.id, 16)
         if state.messages == 1 and naming.may_be_manifest(batch):
             name = naming.queue_of(state.sender, naming.payload_of_manifest(batch))
             await self._leave(name, (before, state.placed_ms), (queue, at_ms))
 
     async def purged(self, states: list[BatchState], queue: str) -> None:
-        """Record that the manifests among `states` are being removed from a queue."""
+        """Record that any large payloads' manifests among `states` are leaving `queue`."""
         for state in states:
             batch = int(state.id, 16)
             if state.messages == 1 and naming.may_be_manifest(batch):
@@ -155,7 +161,7 @@ class PayloadDelivery:
         self._wake.set()
 
     async def _note(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Retry `work` until it succeeds, even while the database's disk is full."""
+        """Retry the database write `work` until it succeeds, even while the disk is full."""
 
         async def attempt() -> None:
             try:
@@ -166,7 +172,7 @@ class PayloadDelivery:
         await self._until_done(attempt)
 
     async def has_manifest(self, queue: str) -> bool:
-        """Return whether a queue contains a manifest."""
+        """Return whether a queue contains the manifest of any large payload."""
         return await available(self._store.has_manifest(queue))
 
     # --- cleaning up --------------------------------------------------------------------------

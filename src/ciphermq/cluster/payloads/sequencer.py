@@ -12,7 +12,7 @@ from ciphermq.server.engine.interface import Published, PublishRequest
 
 
 class _Sequence:
-    """Publishes that run in sequence, and stop at the first refusal."""
+    """The state of the publishes with one key. After one is refused, the waiting ones fail too."""
 
     __slots__ = ("lock", "refused", "waiting")
 
@@ -26,8 +26,7 @@ class PublishSequencer:
     """Runs publishes that have the same key one after the other."""
 
     def __init__(self, publisher: ConfirmedPublisher) -> None:
-        """Start with no publishes. Waiting bytes are counted in the
-        `publisher`'s `pending_bytes`."""
+        """Store `publisher`, in whose `pending_bytes` the waiting publishes are counted."""
         self._publisher = publisher
         self._sequences: dict[str, _Sequence] = {}
 
@@ -73,8 +72,9 @@ class PublishSequencer:
                     raise
         finally:
             sequence.waiting -= 1
-            # Forget the sequence only in the next loop iteration. Publishes that arrive before a
-            # refusal has been answered must fail too.
+            # Forget the sequence only in the next loop iteration. If a publish was refused, its
+            # client hasn't been told yet. Publishes that arrive until then must fail too, or they
+            # would overtake the refused one.
             asyncio.get_running_loop().call_soon(self._forget, key, sequence)
 
     def _forget(self, key: str, sequence: _Sequence) -> None:

@@ -36,7 +36,7 @@ _UNLIMITED: Final = QueueSpec("").max_bytes
 
 
 class PayloadUploads:
-    """Routes clients' publishes: chunks go to PostgreSQL, everything else to RabbitMQ."""
+    """Routes clients' publishes: large payloads' chunks go to PostgreSQL, the rest to RabbitMQ."""
 
     def __init__(
         self,
@@ -49,8 +49,7 @@ class PayloadUploads:
         clock: BrokerClock,
         on_delete: Callable[[], None],
     ) -> None:
-        """Connect to the engine's other parts. `on_delete` is called when chunks
-        become unneeded."""
+        """Connect to the engine's other parts. `on_delete` is called after a payload's deletion."""
         self._store = shared.payloads
         self._v1 = v1
         self._broker = broker
@@ -60,7 +59,9 @@ class PayloadUploads:
         self._clock = clock.time_of_day
         self._on_delete = on_delete
         self._sequencer = PublishSequencer(publisher)
-        """Keeps each client's messages in order, and each payload's chunks."""
+        """Keeps publishes in order while they wait for PostgreSQL: the messages of each client, and
+        the chunks of each payload.
+        """
         self._manifests: dict[str, asyncio.Task[Published]] = {}
         """The manifests that are being published to RabbitMQ, by the name of their payload's chunk
         queue."""
@@ -68,7 +69,7 @@ class PayloadUploads:
     # --- queues for chunks --------------------------------------------------------------------
 
     async def declare(self, spec: QueueSpec) -> QueueInfo:
-        """Begin a payload unless it exists, and return the state of its chunk queue."""
+        """Begin a large payload unless it exists, and return the state of its queue for chunks."""
         name = spec.name
         client, payload = naming.parse_queue(name) or ("", 0)
         if not naming.may_be_manifest(int.from_bytes(naming.batch_id(payload, 0, 0), "big")):
@@ -87,11 +88,12 @@ class PayloadUploads:
         return _info(await available(self._store.declare(name, self._clock())), client)
 
     async def begun(self, prefix: str) -> list[QueueInfo]:
-        """Return the payloads whose chunk queues' names begin with `prefix`.
+        """Return the large payloads whose queues for chunks have names that begin with `prefix`.
 
-        If the database is unavailable, looking up one payload fails, but a wider listing only omits
-        the payloads. That listing must keep working, because clients use it to find any queue's
-        properties, as Celery does at each declaration.
+        If the database is unavailable and `prefix` names exactly one payload, this raises an error.
+        For any other prefix it returns an empty list instead. Listing queues must keep working
+        without the database, because clients use it to find any queue's properties, as Celery does
+        at each declaration.
         """
         if (exact := naming.parse_queue(prefix)) is not None:
             found = await available(self._store.find(prefix))
@@ -118,7 +120,7 @@ class PayloadUploads:
     # --- publishing ---------------------------------------------------------------------------
 
     def publish(self, publish: PublishRequest) -> Awaitable[Published]:
-        """Store a chunk, or publish a message."""
+        """Store a large payload's chunk in PostgreSQL, or publish any other batch to RabbitMQ."""
         header, client = publish.header, publish.client
         if not header.exchange and naming.parse_queue(header.routing_key) is not None:
             return self._sequencer.submit(header.routing_key, publish, self._store_chunk)
@@ -165,7 +167,7 @@ class PayloadUploads:
         return done(Published(duplicate=not stored, queues=int(stored)))
 
     async def _publish_manifest(self, publish: PublishRequest) -> Awaitable[Published]:
-        """Publish a message that may be a manifest."""
+        """Publish a message whose id suggests that it is the manifest of a large payload."""
         header = publish.header
         payload = naming.payload_of_manifest(int.from_bytes(header.batch_id, "big"))
         name = naming.queue_of(publish.client, payload)
@@ -189,8 +191,9 @@ class PayloadUploads:
                 raise Unavailable("the payload was deleted while its message was published")
         if found.state != PayloadState.OPEN:
             return done(Published(duplicate=True, queues=0))
-        # Publish to exactly the recorded queues. A copy in any other queue would not keep the
-        # payload from being deleted.
+        # Publish to exactly the queues that we have just recorded in PostgreSQL, even if the
+        # bindings have changed since. The chunks are kept only for recorded queues, so a manifest
+        # in another queue could lose its payload.
         task = asyncio.get_running_loop().create_task(
             self._confirm(name, self._ingress.publish(publish, names))
         )
@@ -209,12 +212,15 @@ class PayloadUploads:
         """Await RabbitMQ's confirm, and record it in PostgreSQL before the sender is told."""
         try:
             published = await sending
-        # Another process of the sender has already stored the manifest.
+        # Another process of the same sender has already published a manifest for this payload. So
+        # record the payload as published, although this copy is refused.
         except ConflictingDuplicate:
             await self._note_stored(name)
             raise
         except (NotFound, QueueFull, ResourceLimit, Unroutable) as error:
-            if not error.maybe_stored:  # if it may be stored, a receiver may need the chunks
+            # If the manifest may be stored after all, keep its records, because a receiver may need
+            # the chunks.
+            if not error.maybe_stored:
                 await available(self._store.manifest_refused(name))
             raise
         await self._note_stored(name)

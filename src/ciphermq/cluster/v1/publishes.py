@@ -20,7 +20,7 @@ from ciphermq.errors import CatalogError, ConflictingDuplicate
 from ciphermq.server.engine.interface import Published, PublishRequest, Sealed
 
 _COOL_DOWN: Final = 5.0
-"""Seconds for which a database that failed is not queried again."""
+"""Seconds for which the database is not queried again after a query has failed."""
 _PRUNE_INTERVAL: Final = 60.0
 
 _log = get_logger("engine")
@@ -61,8 +61,10 @@ class V1Publishes:
         return self._sequencer.submit(publish.client, publish, partial(self._publish, known))
 
     def _start(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
-        """Start `work` unless it is already running. A running task also handles newly
-        added items."""
+        """Start `work` in a task called `name`, unless such a task is already running.
+
+        A running task also handles the items that are added while it runs.
+        """
 
         async def run() -> None:
             try:

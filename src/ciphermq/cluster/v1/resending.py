@@ -11,7 +11,7 @@ from ciphermq.server.broker import Broker
 
 
 class V1Resends:
-    """Handles requests to resend, from clients and from other servers."""
+    """Handles requests to redeliver a 1.x message, from clients and from other servers."""
 
     def __init__(
         self,
@@ -27,8 +27,10 @@ class V1Resends:
         self._wake = wake
 
     def request(self, client: str, batch_id: bytes) -> bool:
-        """Redeliver a client's message. Return False if it is not here, and other servers were
-        asked."""
+        """Redeliver a client's message, and return True if this server holds it.
+
+        Otherwise ask the other servers to redeliver it, and return False.
+        """
         try:
             self._broker.requeue(client, batch_id, self._clock())
         except NotFound:
@@ -38,7 +40,7 @@ class V1Resends:
         return True
 
     def on_notice(self, notice: str) -> None:
-        """Handle a notice that begins with `RESEND`."""
+        """Handle another server's request to redeliver a 1.x message, if this server holds it."""
         client, batch_id = notice.removeprefix(RESEND).split()
         with suppress(Refused):
             self._broker.requeue(client, bytes.fromhex(batch_id), self._clock())

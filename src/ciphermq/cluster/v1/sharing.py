@@ -25,8 +25,11 @@ async def share_sealed(
     is_shared: Callable[[QueueReader], bool],
     requeue_sealed: Callable[[QueueReader], Awaitable[None]],
 ) -> None:
-    """Regularly requeue the sealed messages of 1.x-only readers, if other clients share
-    the queue."""
+    """Regularly requeue the sealed batches that were prefetched for 1.x clients.
+
+    Those clients can't read them. The batches are requeued only if other clients consume the queue
+    too.
+    """
     while True:
         await asyncio.sleep(_INTERVAL)
         for reader in readers:

@@ -32,8 +32,10 @@ class ClusterV1:
         return self._publishes.publish(publish)
 
     def resend(self, client: str, batch_id: bytes) -> bool:
-        """Redeliver a client's message. Return False if it is not here, and other servers were
-        asked."""
+        """Redeliver a client's message, and return True if this server holds it.
+
+        Otherwise ask the other servers to redeliver it, and return False.
+        """
         return self._resends.request(client, batch_id)
 
     def on_notice(self, notice: str) -> None:

@@ -1,7 +1,9 @@
-"""Tells the other servers which batches this server retains after RabbitMQ's `consumer_timeout`.
+"""Tells the other servers which batches this server still handles after a consumer timeout.
 
-After such a timeout, RabbitMQ may redeliver a batch to another server before this server has even
-heard of the timeout. So the servers follow these steps:
+When RabbitMQ's `consumer_timeout` closes a channel, this server *retains* the channel's batches:
+its clients keep working on them (see `timeouts`). But RabbitMQ may redeliver such a batch to
+another server before this server has even heard of the timeout. To keep the batch from being
+handled twice, the servers follow these steps:
 
 1. A server reports the queues in which it has held a delivery for a second or more. These queues
    are called *slow*. A timeout can only occur in a slow queue.
@@ -35,32 +37,40 @@ from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 
 _NOTICE: Final = "claims "
-"""The prefix that marks a notice as a report. Older servers ignore such notices."""
+"""The prefix of the notices that carry a `_Report`. Older servers ignore such notices."""
 _REPORT_INTERVAL: Final = 1.0
-"""Seconds between two reports."""
+"""Seconds between two of a server's reports to the other servers."""
 _MAX_MISSED: Final = 5
-"""Intervals without a report after which a server counts as gone. After a server's crash, the
-batches of its slow queues are held up for this long."""
+"""How many reports in a row another server may miss before it counts as gone. If a server crashes
+while it holds batches, the other servers delay their redelivery for this many intervals.
+"""
 _ANSWER_TIMEOUT: Final = 30.0
-"""Seconds to wait for an answer from a server that still sends reports. That server may be unable
-to receive notices."""
+"""Seconds to wait for another server to say which batches it still handles. The timeout is for a
+server that keeps sending reports, but can't receive our question.
+"""
 _MAX_DONE: Final = 50_000
 """How many settled batches are remembered, to recognise them when RabbitMQ redelivers them. They
 take about 7 MB."""
 
 
 class _Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A server's report to the others. Batches are named by their `Origin.key`."""
+    """A server's report on the batches that a consumer timeout may affect.
+
+    Batches are identified by their `Origin.key`.
+    """
 
     server: str
     slow: frozenset[str] = frozenset()
     kept: frozenset[str] = frozenset()
     done: tuple[str, ...] = ()
-    """The batches settled since the last report."""
+    """The batches that were settled since the last report, but that RabbitMQ will redeliver."""
     question: int = 0
-    """The number of the reporting server's latest question."""
+    """The sequence number of the latest question that the reporting server has asked the others.
+    See `ServerClaims.ask`.
+    """
     about: frozenset[str] = frozenset()
-    """The queues that the reporting server's open questions are about."""
+    """The queues about which the reporting server is still waiting for the other servers' answers.
+    """
     answered: dict[str, int] = {}
     """For each other server, the number of its latest question that this report answers."""
 
@@ -74,23 +84,23 @@ class _OtherServer:
 
 
 class Claimant(Protocol):
-    """The interface that `ServerClaims` needs from this server's deliveries."""
+    """The interface through which `ServerClaims` learns about this server's own deliveries."""
 
     def tick(self) -> None:
-        """Note which queues are slow. This is called once in each interval."""
+        """Note which queues have long-unacked deliveries. This is called before each report."""
 
     def claims(self) -> tuple[frozenset[str], frozenset[str]]:
-        """Return the slow queues, and the batches that are retained."""
+        """Return the queues with long-unacked deliveries, and the batches kept after a timeout."""
 
     async def catch_up(self, queues: Collection[str]) -> None:
-        """Wait until this server knows of every timeout that has occurred in these queues."""
+        """Wait until this server knows of every consumer timeout so far in these queues."""
 
     def review(self) -> None:
-        """Reconsider the parked deliveries, because `ServerClaims` may have new information."""
+        """Reconsider the redeliveries that are held back, because a report may have changed."""
 
 
 class ServerClaims:
-    """Sends this server's reports, and keeps track of the other servers' reports."""
+    """Exchanges reports with the other servers about batches affected by consumer timeouts."""
 
     def __init__(self, here: Claimant, tasks: EngineTasks) -> None:
         self._here = here
@@ -101,17 +111,21 @@ class ServerClaims:
         self._unreported: list[str] = []
         self._question = 0
         self._open: dict[int, tuple[str, asyncio.Event]] = {}
-        """This server's open questions by number. Each has its queue, and an event that is set when
-        all servers have answered."""
+        """The questions that this server has asked the others and that are still unanswered, by
+        number. Each has the queue that it is about, and an event that is set when the answers are
+        complete.
+        """
         self._due = asyncio.Event()
         self._sending = asyncio.Lock()
         self._reporting = False
-        """Whether the last report sent to the other servers was non-empty."""
+        """Whether the last report listed any queue. If so, one more report is needed even if there
+        is nothing to say, so that the other servers drop that list.
+        """
         self._destination: tuple[ClusterConnection, str] | None = None
         self._channel: Channel | None = None
 
     def start(self, connection: ClusterConnection, exchange: str) -> None:
-        """Start sending reports to `exchange`, which carries the servers' notices."""
+        """Start publishing reports to `exchange`, to which all servers listen."""
         self._destination = connection, exchange
         self._tasks.start(restarting(self._tick))
         self._tasks.start(restarting(self._report_when_due))
@@ -127,16 +141,18 @@ class ServerClaims:
         return key in self._done
 
     def is_kept(self, key: str) -> bool:
-        """Return whether another server retains a batch."""
+        """Return whether another server's client is still working on this batch."""
         return any(key in each.report.kept for each in self._others.values())
 
     def is_slow(self, queue: str) -> bool:
-        """Return whether another server may have had a timeout in a queue."""
+        """Return whether another server may have hit RabbitMQ's consumer timeout in `queue`.
+
+        That is possible if the server has reported a long-unacked delivery from the queue.
+        """
         return any(queue in each.report.slow for each in self._others.values())
 
     async def ask(self, queue: str) -> None:
-        """Wait until the other servers have reported every timeout that they have had in
-        a queue."""
+        """Ask the other servers about their consumer timeouts in `queue`, and await the answers."""
         if not self.is_slow(queue):
             return
         number = self._question = self._question + 1
@@ -203,8 +219,9 @@ class ServerClaims:
         while True:
             await asyncio.sleep(_REPORT_INTERVAL)
             self._here.tick()
-            # Count missed intervals rather than seconds. If this server itself was stalled, the
-            # others' reports are still waiting to be read.
+            # Count missed intervals rather than seconds. If this server's event loop was stalled,
+            # the others' reports are still waiting to be read, and those servers must not count as
+            # gone.
             for name, other in list(self._others.items()):
                 other.missed += 1
                 if other.missed > _MAX_MISSED:
@@ -227,8 +244,9 @@ class ServerClaims:
             if connection.blocked():
                 return
             with suppress(Refused, *FAILURES):  # the next interval tries again
-                # Reports are sent without confirms. A confirm would wait for every server's node,
-                # and the publisher would blame such a delay on its own node.
+                # Send reports on a channel without confirms. A confirm would wait for the node of
+                # every server, and `ConfirmedPublisher` would take that delay for a failure of its
+                # own node.
                 if self._channel is None or self._channel.is_closed:
                     self._channel = await connection.channel()
                 report = self._present_report()

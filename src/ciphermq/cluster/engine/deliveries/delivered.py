@@ -21,16 +21,17 @@ from ciphermq.server.engine.interface import Sealed
 from ciphermq.server.engine.queue_state import log_abandoned
 
 _MAX_SETTLED: Final = 4096
-"""How many recently settled batches are remembered, because their acks may not have reached
-RabbitMQ yet."""
+"""How many recently settled batches are remembered. If their channel times out, their acks may not
+have reached RabbitMQ, and their redeliveries must then be recognised.
+"""
 
 
 class Acknowledger(Protocol):
-    """An object that acknowledges deliveries to RabbitMQ: a reader, or a `KeptBatch`."""
+    """An object that acknowledges deliveries to RabbitMQ: a `QueueReader` or a `KeptBatch`."""
 
     @property
     def channel(self) -> object:
-        """The channel to which the tags belong."""
+        """The AMQP channel on which the delivery tags are valid."""
 
     def ack(self, tag: int) -> None:
         """Acknowledge the delivery with this tag."""
@@ -52,22 +53,24 @@ class Origin(NamedTuple):
 
     @property
     def key(self) -> str:
-        """See `delivery_key`."""
+        """The key that identifies the message across redeliveries. See `delivery_key`."""
         return delivery_key(self.queue, self.message_id, self.state)
 
 
 def delivery_key(queue: str, message_id: str | None, state: BatchState) -> str:
     """Return a key for a RabbitMQ message that is the same for every delivery, at every server.
 
-    A batch's id is not enough: its sender chooses it, and the republished remainder of a batch has
-    the same id.
+    A batch's id is not enough, for two reasons. Its sender chooses the id. And when the unsettled
+    rest of a batch is republished, the copy has the same id.
     """
     return hashlib.sha256(msgspec.json.encode((queue, message_id, state))).hexdigest()[:32]
 
 
 class KeptBatch:
-    """The `Acknowledger` of a batch that is retained after its channel timed out.
-    See `timeouts`."""
+    """Stands in for the channel of a batch after RabbitMQ's consumer timeout has closed it.
+
+    The client keeps working on the batch, and its ack comes here. See `timeouts`.
+    """
 
     def __init__(self, seq: int, origin: Origin, on_ack: Callable[[KeptBatch], None]) -> None:
         self.seq = seq
@@ -77,20 +80,19 @@ class KeptBatch:
 
     @property
     def channel(self) -> object:
-        """Always None, because a retained batch has no channel."""
+        """Always None, because the batch's channel is closed."""
         return None
 
     def ack(self, tag: int) -> None:
-        """Report the batch as settled, so that whichever reader gets its redelivery acknowledges
-        it."""
+        """Record that the batch is settled. The server that gets its redelivery will ack it."""
         self._on_ack(self)
 
     async def flush(self) -> None:
-        """Do nothing: no channel holds the batch."""
+        """Do nothing, because the batch has no channel."""
 
 
 class V1Acks:
-    """Delays the confirmation of 1.x acks until RabbitMQ has read them.
+    """Delays the answer to a 1.x client's ack until RabbitMQ has read the ack.
 
     A 1.x client has no Inbox to drop a redelivered message. So its ack is confirmed only once
     RabbitMQ has read it, when a crash of this server can no longer undo it.
@@ -110,8 +112,7 @@ class V1Acks:
         self._readers[reader] = None
 
     def read_after(self, outcome: asyncio.Future[Any]) -> asyncio.Future[Any]:
-        """Return a future that is done when `outcome` is, and RabbitMQ has read the
-        pending acks."""
+        """Return a future that waits for `outcome`, and for RabbitMQ to read the pending acks."""
         if self._read is None:
             loop = asyncio.get_running_loop()
             self._read = loop.create_future()
@@ -133,11 +134,12 @@ class V1Acks:
 
 
 class DeliveredBatches:
-    """Holds the delivered batches in memory, in place of the broker's journal.
+    """Holds in memory the batches that RabbitMQ has delivered, in place of a journal.
 
-    It implements `JournalPort` for the broker, and the storage interface for the dispatch.
+    It implements `JournalPort` for the `Broker`, and provides the batches' bytes to the `Dispatch`.
 
-    The broker's records need not be stored: RabbitMQ redelivers any message that a server forgets.
+    The broker's journal records need not be stored, because RabbitMQ redelivers any message that a
+    server forgets.
     """
 
     def __init__(self, clock: Callable[[], int]) -> None:
@@ -152,8 +154,9 @@ class DeliveredBatches:
         self.on_move: Callable[[], None] = _ignore
         """A callback for when the broker moves messages to other queues."""
         self.on_manifest: Callable[[StoredBatch, Origin], None] = _acknowledge
-        """A callback for when a message that may be a manifest is settled. It must acknowledge the
-        message."""
+        """A callback for a settled message that may be the manifest of a large payload. The
+        callback must acknowledge the message to RabbitMQ.
+        """
         self.v1_acks = V1Acks()
 
     @property
@@ -175,12 +178,14 @@ class DeliveredBatches:
         return self.last_lsn
 
     def origin(self, batch: StoredBatch) -> Origin | None:
-        """Return the delivery that brought the batch, or None if it was settled or disowned."""
+        """Return the RabbitMQ delivery that brought the batch, or None if it needs no ack now."""
         return self._origins.get(batch.seq)
 
     def disown(self, seq: int) -> Origin | None:
-        """Remove and return a batch's origin, so that settling the batch sends no ack
-        to RabbitMQ."""
+        """Detach a batch from its RabbitMQ delivery, and return that delivery.
+
+        Settling the batch then sends no ack to RabbitMQ.
+        """
         origin = self._origins.pop(seq, None)
         if origin is not None:
             of_reader = self._by_reader[origin.reader]
@@ -190,17 +195,16 @@ class DeliveredBatches:
         return origin
 
     def disown_all(self, reader: Acknowledger) -> list[int]:
-        """Disown all batches of a reader whose channel is lost, and return their seqs."""
+        """Detach all batches from a lost channel's deliveries, and return their numbers (seqs)."""
         seqs = list(self._by_reader.get(reader, ()))
         for seq in seqs:
             self.disown(seq)
         return seqs
 
-    # --- after a timeout of RabbitMQ ----------------------------------------------------------
+    # --- after RabbitMQ's consumer timeout has closed a channel -------------------------------
 
     def keep(self, reader: Acknowledger, on_ack: Callable[[KeptBatch], None]) -> list[KeptBatch]:
-        """Detach a reader's batches from its timed-out channel, and return them as `KeptBatch`
-        objects."""
+        """Detach a reader's batches from its timed-out channel, and return a stand-in for each."""
         kept = []
         for seq in self._by_reader.pop(reader, ()):
             kept.append(batch := KeptBatch(seq, self._origins[seq], on_ack))
@@ -209,17 +213,17 @@ class DeliveredBatches:
         return kept
 
     def holds(self, kept: KeptBatch) -> bool:
-        """Return whether a retained batch is still unsettled and without a channel."""
+        """Return whether a batch from a timed-out channel is neither settled nor redelivered."""
         return kept in self._by_reader
 
     def resume(self, kept: KeptBatch, tag: int) -> None:
-        """Attach a retained batch to its redelivery `tag`, on its reader's new channel."""
+        """Link a batch from a timed-out channel to its redelivery `tag` on the new channel."""
         del self._by_reader[kept]
         self._origins[kept.seq] = self._origins[kept.seq]._replace(reader=kept.reader, tag=tag)
         self._by_reader.setdefault(kept.reader, {})[kept.seq] = None
 
     def recently_settled(self, reader: Acknowledger) -> list[str]:
-        """Return the keys of a reader's last settled batches."""
+        """Return the `delivery_key` of each batch that was recently settled through `reader`."""
         return [each.key for each in self._settled if each.reader is reader]
 
     # --- for the broker -----------------------------------------------------------------------
@@ -232,7 +236,7 @@ class DeliveredBatches:
         return self.last_lsn
 
     def finished(self, batch: StoredBatch) -> None:
-        """Acknowledge a batch that is settled."""
+        """Drop a batch whose messages are all settled, and acknowledge it to RabbitMQ."""
         self._bodies.pop(batch.seq, None)
         origin = self.disown(batch.seq)
         if origin is None:
@@ -242,8 +246,10 @@ class DeliveredBatches:
             self.v1_acks.add(origin.reader)
         elif batch.count == 1 and may_be_manifest(batch.id):
             self.on_manifest(batch, origin)
-            # Normally `on_manifest` acks later, after updating the database. A retained batch can't
-            # wait for that, because another server would deliver it meanwhile.
+            # Normally `on_manifest` sends the ack later, after it has updated the database. But if
+            # the batch's channel has timed out, RabbitMQ has already requeued the batch, and
+            # another server could deliver it in the meantime. So in that case, report it as settled
+            # now.
             if not isinstance(origin.reader, KeptBatch):
                 return
         origin.reader.ack(origin.tag)

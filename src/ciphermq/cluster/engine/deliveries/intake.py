@@ -29,7 +29,9 @@ from ciphermq.server.broker.message_kinds import foreign_kind, is_foreign
 from ciphermq.server.broker.queues import Queue, QueueEntry
 
 _REORDER_TIMEOUT: Final = 2.0
-"""Seconds that a batch waits for its sender's previous batch. See `order`."""
+"""Seconds for which a batch that has arrived out of order is held back, to wait for its sender's
+previous batch. See `order`.
+"""
 _POLL_INTERVAL: Final = 0.25
 """Seconds between two checks whether RabbitMQ still counts a lost channel's consumer."""
 
@@ -39,7 +41,7 @@ _log = get_logger("engine")
 
 
 class DeliveryIntake:
-    """Handles the messages that RabbitMQ delivers to this server's readers."""
+    """Handles the messages that RabbitMQ delivers to this server."""
 
     def __init__(
         self,
@@ -56,8 +58,8 @@ class DeliveryIntake:
     ) -> None:
         """Connect the intake to the engine's other parts.
 
-        `is_duplicate` says whether a manifest has arrived before. `wake` starts a round of
-        deliveries to clients.
+        `is_duplicate` says whether a large payload's manifest is already in the queue. `wake`
+        starts a round of deliveries to clients.
         """
         self._broker = broker
         self._store = store
@@ -82,7 +84,7 @@ class DeliveryIntake:
     # --- clients' queues ----------------------------------------------------------------------
 
     def _on_batch(self, reader: QueueReader, message: DeliveredMessage) -> None:
-        """Put a message from RabbitMQ into the reader's queue."""
+        """Put a batch from RabbitMQ into the reader's queue, unless it has arrived out of order."""
         state = messages.read(message.header.properties)
         if state is None:
             self._tasks.start(self._set_aside(reader, message))
@@ -105,16 +107,18 @@ class DeliveryIntake:
             return
         if not order.watched:
             self._hold_until(now + _REORDER_TIMEOUT, reader, order)
-        reader.adjust()  # raise the prefetch, or the awaited batch may never be delivered
+        # The held-back batch uses up prefetch. Raise the prefetch, or its predecessor may never be
+        # delivered.
+        reader.adjust()
 
     def _hold_until(self, end: float, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
         order.watched = True
         asyncio.get_running_loop().call_at(end, self._check_held, reader, order)
 
     def _check_held(self, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
-        """Release the held batches when their wait times out.
+        """Release the batches that are held back for their predecessors, if they have timed out.
 
-        The batch that they wait for may have gone to another consumer, and then never arrives here.
+        A predecessor may have gone to another consumer, and then never arrives here.
         """
         order.watched = False
         if not order or reader.order is not order or reader.closed:
@@ -130,24 +134,24 @@ class DeliveryIntake:
     async def _wait_for_former_consumer(
         self, reader: QueueReader, order: ArrivalOrder[_Delivered], since: float
     ) -> None:
-        """Keep holding batches back while a lost channel's consumer may still have the missing
-        batch.
+        """Extend the wait for a missing batch while RabbitMQ still counts our former consumer.
 
-        If a node hangs while it shuts down, RabbitMQ keeps its consumers for many seconds.
+        The consumer of our lost channel may have been assigned that batch. If a node hangs while it
+        shuts down, RabbitMQ keeps that node's consumers for many seconds.
         """
         timeout = _POLL_INTERVAL
 
         def waits() -> bool:
             return bool(order) and order.since == since and reader.order is order
 
-        # If the channel is lost, this reordering has ended anyway.
+        # Ignore errors. They mean that the channel is lost, and its held-back batches with it.
         with suppress(Refused, *FAILURES):
             while waits() and await reader.has_former_consumer():
                 timeout = _REORDER_TIMEOUT
                 await asyncio.sleep(_POLL_INTERVAL)
             if waits():
-                # Fetch explicitly, because nothing else arrives if the consumers' prefetch is used
-                # up.
+                # The missing batch should be back in the queue now. Fetch it explicitly, because
+                # RabbitMQ delivers nothing more if our prefetch is used up.
                 await reader.get()
                 await asyncio.sleep(timeout)
         if waits() and not reader.closed:
@@ -194,25 +198,24 @@ class DeliveryIntake:
         return self._broker.state.place(batch, queue, seq, live, history)
 
     async def _set_aside(self, reader: QueueReader, message: DeliveredMessage) -> None:
-        """Move a message that is not a CipherMQ batch to a separate queue, where it does
-        no harm."""
+        """Move a message that is not a CipherMQ batch to a separate queue."""
         _log.error("a message in RabbitMQ is no batch, and set aside", queue=reader.name)
         await self._tasks.until_done(lambda: self._set_aside_queue.keep(message))
         reader.ack_message(message)
 
     def lose_channel(self, reader: QueueReader) -> set[str]:
-        """Forget a lost channel's batches, or retain them if the channel has timed out.
+        """Handle the loss of a reader's channel, whose batches RabbitMQ will redeliver.
 
-        RabbitMQ redelivers the batches in either case. Return the ids of the forgotten batches that
-        no client held.
+        If a consumer timeout has closed the channel, the clients keep working on its batches.
+        Otherwise the batches are forgotten. Return the ids of the forgotten batches that no client
+        held.
         """
         if reader.timed_out and reader.key not in (EXPIRED, DUE):
             self.timeouts.keep(reader)
         return self._drop(reader, self._store.disown_all(reader))
 
     def drop(self, reader: QueueReader) -> set[str]:
-        """Forget all batches of a closing reader, and return the ids of the batches that no client
-        held."""
+        """Forget all batches of a closing reader. Return the ids of those that no client held."""
         return self._drop(reader, self._store.disown_all(reader) + self.timeouts.let_go(reader))
 
     def _drop(self, reader: QueueReader, seqs: list[int]) -> set[str]:
@@ -232,13 +235,12 @@ class DeliveryIntake:
                 state.deliveries.take_back(held, held.bits)
         state.remove_ready(entry, entry.live)
 
-    # --- the servers' own queues --------------------------------------------------------------
+    # --- the servers' internal queues ---------------------------------------------------------
 
     def _on_expired(
         self, reader: QueueReader, message: DeliveredMessage, *, admitted: bool = False
     ) -> None:
-        """Dead-letter a message that has expired in RabbitMQ and was moved to the
-        queue `EXPIRED`."""
+        """Dead-letter an expired message that RabbitMQ has moved to the queue `EXPIRED`."""
         found = message.header.properties
         state, name = messages.read(found), messages.expired_in(found)
         source = self._broker.state.queues.get(name)
@@ -255,7 +257,7 @@ class DeliveryIntake:
     async def _expired_elsewhere(
         self, reader: QueueReader, message: DeliveredMessage, name: str
     ) -> None:
-        """Handle an expired message that is no batch, or whose queue this server doesn't know."""
+        """Handle an expired message that is not a batch, or whose queue is unknown here."""
         if messages.read(message.header.properties) is None:
             await self._set_aside(reader, message)
             return
@@ -267,13 +269,13 @@ class DeliveryIntake:
                 return False
             return True
 
-        if not await self._tasks.until_done(find):  # the queue was deleted, with its messages
+        if not await self._tasks.until_done(find):  # the message's queue was deleted, so drop it
             reader.ack_message(message)
         elif reader.has(message):
             self._on_expired(reader, message)
 
     def _on_due(self, reader: QueueReader, message: DeliveredMessage) -> None:
-        """Forward a delayed batch that has waited for one stage of its delay."""
+        """Forward a batch that has left a delay queue, to the next one or to its destination."""
         found = message.header.properties
         state, names = messages.read(found), messages.bound_for(found)
         if state is None or not names:
@@ -292,9 +294,9 @@ class DeliveryIntake:
 
 
 def _can_serve(reader: QueueReader, state: BatchState) -> bool:
-    """Return whether the extension that a message needs, if any, is installed.
+    """Return False for a 1.x message if the extension for 1.x is not installed, else True.
 
-    If it is not, the message stays unacknowledged, and RabbitMQ requeues it when the reader closes.
+    Such a message stays unacknowledged, and RabbitMQ requeues it when the reader closes.
     """
     if state.messages > 1 or not is_foreign(bytes.fromhex(state.id)):
         return True

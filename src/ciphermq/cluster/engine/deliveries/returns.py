@@ -1,4 +1,4 @@
-"""Republishes the messages that the broker has moved, and requeues those that no client holds.
+"""Returns messages to RabbitMQ: dead letters, and prefetched batches that no client holds.
 
 When the broker moves messages to another queue, for example as dead letters, the move happens only
 in this server's memory. The messages wait there until RabbitMQ has confirmed a copy in the new
@@ -39,8 +39,10 @@ from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 
 _LINGER: Final = 0.5
-"""Seconds for which a batch's first dead letters wait for further ones. The time doubles with each
-copy of the batch, so that even a slow consumer causes few copies."""
+"""Seconds for which a batch's dead letters are collected before they are published together. Each
+publish copies the whole batch. So the time doubles after each publish, and even a slow consumer
+causes few copies.
+"""
 _MAX_LINGER: Final = 64.0
 
 _log = get_logger("engine")
@@ -82,15 +84,17 @@ class Returns:
         self._copies = 0
         self._sending_back: dict[QueueEntry, asyncio.Task[None]] = {}
         self._server = secrets.token_hex(4)
-        """A random part of each copy's message id, so that a copy isn't mistaken for its original.
+        """A random string that this server puts into the AMQP message id of each copy, so that a
+        copy isn't mistaken for its original.
         """
         self._moved = False
         """Whether the broker has moved messages that are not published yet."""
         self._partly_dead: dict[int, _PartlyDead] = {}
-        """The batches that have dead letters and unsettled messages, by seq."""
+        """The batches that have both dead letters and unsettled messages, by their sequence number.
+        """
         store.on_move = self._publish_soon
 
-    # --- what the broker has moved ------------------------------------------------------------
+    # --- messages that the broker has moved to another queue ----------------------------------
 
     def _publish_soon(self) -> None:
         if not self._moved:
@@ -105,7 +109,10 @@ class Returns:
         return self._publish_all(ready) if ready else []
 
     def _take_moved(self) -> list[QueueEntry]:
-        """Return the newly moved messages, except those that wait for the rest of their batch."""
+        """Return the newly moved messages that can be published now.
+
+        Dead letters whose batch still has unsettled messages are left out, and are published later.
+        """
         self._moved = False
         state, ready = self._broker.state, []
         moved = [entry for entry in state.not_durable if entry.live and self._is_moved(entry)]
@@ -126,8 +133,11 @@ class Returns:
         return ready
 
     def _is_moved(self, entry: QueueEntry) -> bool:
-        """Return whether an entry is in a declared queue, where moved messages go, not in a
-        reader's."""
+        """Return whether the broker has moved `entry`, for example as a dead letter.
+
+        A delivered entry is in its reader's `Queue`. A moved entry is in the `Queue` that stands
+        for the declared queue.
+        """
         return self._broker.state.queues.get(entry.queue.spec.name) is entry.queue
 
     def _stop_lingering(self, batch: _PartlyDead) -> None:
@@ -148,23 +158,26 @@ class Returns:
     def _publish_all(self, entries: list[QueueEntry]) -> list[asyncio.Task[None]]:
         tasks = []
         for entry in entries:
-            # An entry is empty if an earlier entry has absorbed its messages, or if its channel was
-            # lost.
+            # Skip an entry that has no messages left. They may have been merged into an earlier
+            # entry of this loop, or their channel may have been lost.
             if entry.live:
                 merge_siblings(self._broker.state, entry)
                 tasks.append(self._tasks.track(self._move(entry)))
         return tasks
 
     async def _move(self, entry: QueueEntry) -> None:
-        """Publish moved messages to their new queue, and then release the original."""
+        """Publish moved messages to their new queue, and then remove them from their batch.
+
+        The original batch is acked to RabbitMQ when none of its messages is left.
+        """
         queue, until_done = entry.queue, self._tasks.until_done
         try:
             await until_done(lambda: self._send_to(queue, entry))
         except (QueueFull, Unroutable, NotFound):
-            # The target has refused the messages, so fall back to a dead-letter queue, which
-            # accepts everything. It is declared again in case somebody has deleted it in RabbitMQ.
-            # The source's dead-letter queue is used, because the target's may belong to another
-            # client.
+            # The queue that the dead letters were routed to has refused them. So fall back to the
+            # original queue's own dead-letter queue, which has no limits. Declare that queue again,
+            # in case somebody has deleted it in RabbitMQ. The refusing queue's dead-letter queue is
+            # not used, because it may belong to another client.
             source = self._broker.state.queues.get(entry.dead.queue if entry.dead else "", queue)
             dead = source if source.is_dead else self._broker.topology.dead_queue(source)
             await until_done(lambda: self._topology.redeclare_dead(dead))
@@ -176,12 +189,13 @@ class Returns:
         try:
             await self._send(entry, queue.spec.name)
         except QueueFull as error:
-            if queue.is_dead:  # a dead-letter queue has no limit, so it must lack a leader
+            # A dead-letter queue can't be full, so the refusal means that it has no leader. Retry.
+            if queue.is_dead:
                 raise Unavailable(str(error)) from error
             raise
 
     async def _send(self, entry: QueueEntry, name: str, *, again: bool = False) -> None:
-        """Publish an entry as it is now, unless it was dropped meanwhile.
+        """Publish a copy of `entry` with its current state, unless it has been dropped.
 
         With `again`, the copy is marked as a redelivery.
         """
@@ -195,8 +209,10 @@ class Returns:
     async def _publish(
         self, sealed: Sealed, state: BatchState, name: str, *, again: bool = False
     ) -> None:
-        """Publish a copy of a batch to the queue `name`. `again` marks it as possibly delivered
-        before."""
+        """Publish a copy of a batch to the queue `name`.
+
+        `again` marks the copy as one that a client may have received before.
+        """
         self._copies += 1
         expires = state.expires_ms and state.dead is None
         properties = messages.properties(
@@ -208,26 +224,28 @@ class Returns:
         )
         await self._publisher.publish(sealed, properties, exchange="", key=name)
 
-    # --- what no client has -------------------------------------------------------------------
+    # --- prefetched batches that no client holds ----------------------------------------------
 
     def has_waited(self, reader: QueueReader, since: int) -> bool:
-        """Return whether the reader has a batch that arrived before `since` and that no client
-        holds."""
+        """Return whether a batch that arrived before `since` is still held by no client."""
         origins = (self._store.origin(entry.batch) for entry in ready_entries(reader.queue))
         return any(origin is not None and origin.at_ms < since for origin in origins)
 
     async def requeue_ready(self, reader: QueueReader, *, sealed: bool = False) -> None:
-        """Requeue the reader's messages that no client holds. With `sealed`, keep the
-        1.x messages."""
+        """Return to RabbitMQ the reader's prefetched batches that no client holds.
+
+        With `sealed`, return only sealed batches, and keep the 1.x messages.
+        """
         if not sealed:
-            # Publish the waiting dead letters first. Their originals can only be acknowledged
-            # afterwards, and the reader may be about to close.
+            # First publish the dead letters that are still being collected. Their batches can be
+            # acknowledged only after that, and the reader may be about to close.
             await asyncio.gather(*map(asyncio.shield, self.publish_waiting(reader.queue)))
             if ready_entries(reader.queue):
                 await reader.take_requeued()
         unchanged, copies, channel = [], [], reader.channel
-        # The client may come back at any moment. So this loop takes all entries without awaiting:
-        # otherwise the client could get a later entry first, and then that entry's copy as well.
+        # The client may start consuming again at any moment. So this loop claims all entries
+        # without awaiting anything. Otherwise the client could get a later entry first, and then
+        # get that entry's requeued copy as well.
         for entry in ready_entries(reader.queue):
             if sealed and entry.batch.foreign:
                 continue
@@ -235,7 +253,8 @@ class Returns:
             if origin is None:
                 continue
             if messages.is_unchanged(entry, origin.state, self._clock.time_of_day()):
-                # Otherwise the batch is retained, and RabbitMQ has requeued it.
+                # Requeue the batch only if this reader's channel still holds it. After a consumer
+                # timeout, RabbitMQ has already requeued it.
                 if origin.reader is reader:
                     unchanged.append(origin.tag)
                 self._store.disown(entry.batch.seq)
@@ -248,11 +267,11 @@ class Returns:
     def send_back(self, entry: QueueEntry, name: str) -> Awaitable[None]:
         """Replace a batch in its RabbitMQ queue `name` with a copy that has its current state."""
         if (sending := self._sending_back.get(entry)) is not None:
-            # A batch in back-off still looks unclaimed, so it can be passed here again while it is
-            # being sent.
+            # A batch that waits for a retry still looks as if no client held it. So it can be
+            # passed here again while its copy is being published.
             return asyncio.shield(sending)
         bits = entry.ready
-        entry.held |= bits  # mark them now, so that no client gets them during the publish
+        entry.held |= bits  # hide the messages from clients during the publish
         was_delivered = bool(entry.history and entry.history.deliveries)
 
         async def send() -> None:
@@ -263,8 +282,8 @@ class Returns:
                 if entry.live and bits:
                     self._broker.state.put_back(entry, bits, self._clock.steady())
             else:
-                # If the batch's back-off ended during the publish, a client may hold it by now.
-                # That client then gets it twice.
+                # The copy is stored, so drop the original. If the batch's retry delay ended during
+                # the publish, a client may hold the original by now, and then gets the batch twice.
                 if entry.live:
                     self._intake.remove(entry)
 
@@ -272,16 +291,17 @@ class Returns:
         task.add_done_callback(lambda _: self._sending_back.pop(entry))
         return task
 
-    # --- what RabbitMQ forgets ----------------------------------------------------------------
+    # --- messages that RabbitMQ may never redeliver -------------------------------------------
 
     def publish_forgotten(self, reader: QueueReader, forgotten: list[DeliveredMessage]) -> None:
-        """Publish copies of the messages that cancelled consumers held when their channel was lost.
+        """Publish copies of the messages that cancelled consumers held on a lost channel.
 
         If the consumers' node has crashed, RabbitMQ keeps these messages as unacknowledged until
         the queue gets another leader, which may never happen. We can't tell a crash from a lost
         connection, and after a mere lost connection the copies are duplicates.
         """
-        # These queues' consumers are cancelled only at shutdown.
+        # The consumers of the servers' internal queues are cancelled only at shutdown, so those
+        # queues are skipped.
         if reader.key not in (EXPIRED, DUE):
             self._tasks.track(self._publish_forgotten(reader.name, forgotten))
 
@@ -302,7 +322,8 @@ class Returns:
 
     async def _copy(self, sealed: Sealed, state: BatchState, queue: Queue) -> None:
         name = queue.spec.name
-        # A new queue of that name may have another owner.
+        # Don't publish if the queue was deleted and declared again, because the new queue may have
+        # another owner.
         if self._broker.state.queues.get(name) is not queue:
             raise NotFound(f"queue {name!r} was deleted")
         try:

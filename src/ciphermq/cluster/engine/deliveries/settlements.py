@@ -1,4 +1,4 @@
-"""Applies the acks and nacks of clients, and reports when RabbitMQ has stored their outcome."""
+"""Applies clients' acks and nacks, and reports when RabbitMQ has stored the result."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ciphermq.server.engine.dispatch import Dispatch
 
 
 class Settlements:
-    """Passes acks and nacks to the broker, and publishes the messages that it moves as a result."""
+    """Passes acks and nacks to the broker, and publishes any dead letters that result."""
 
     def __init__(
         self,
@@ -44,7 +44,11 @@ class Settlements:
         self._is_shared = is_shared
 
     def ack(self, owner: object, tag: int, bits: Bitmap | None) -> Awaitable[None]:
-        """Acknowledge messages. A crash before the whole batch is settled may duplicate them."""
+        """Acknowledge messages of a batch.
+
+        RabbitMQ learns of the acks only when the whole batch is settled. So a crash before that may
+        cause these messages to be delivered again.
+        """
         outcome = self._settle(lambda: self._broker.ack(owner, tag, bits, self._clock()))
         return self._store.v1_acks.read_after(outcome) if self._store.v1_acks else outcome
 
@@ -94,8 +98,11 @@ class Settlements:
         return None if held is None else held.entry
 
     def _settle(self, decide: Callable[[], None]) -> asyncio.Future[Any]:
-        """Call `decide`, and return a future that is done when RabbitMQ has stored any moved
-        messages."""
+        """Call `decide`, which acks or nacks messages at the broker, and return a future.
+
+        The future is done when RabbitMQ has stored the dead letters that could be published at
+        once.
+        """
         try:
             decide()
         except Refused as refusal:

@@ -5,15 +5,17 @@ and redelivers all of the channel's messages. A delivery is a whole batch, so a 
 reach the timeout even if each message is quick. A server can't know the timeout's value, because a
 policy may set it.
 
-So the server *retains* the batches of such a channel (`KeptBatch`), and its clients keep working on
-them. A redelivered batch is recognised by its `Origin.key`:
+So the server *retains* the batches of such a channel: it keeps them in memory (`KeptBatch`), and
+its clients keep working on them. When RabbitMQ redelivers such a batch, the server recognises it by
+its `Origin.key`:
 
 * If the redelivery goes to the reader that retains the batch, it replaces the former delivery.
-* Any other reader, at any server, *parks* the redelivery. That reader acknowledges it when the
-  batch is settled. If the first reader releases the batch or is gone, the parking reader gives it
-  to its own client.
+* Any other reader, at any server, *parks* the redelivery: it holds it back from its client. That
+  reader acknowledges the redelivery when the batch is settled. If the first reader releases the
+  batch or is gone, the parking reader gives the batch to its own client.
 
-RabbitMQ holds the batch all the time, so a crash loses nothing. `claims` informs the other servers.
+The batch stays unacknowledged in RabbitMQ all the time, so a crash loses nothing. The module
+`claims` tells the other servers which batches are retained.
 """
 
 from __future__ import annotations
@@ -37,12 +39,14 @@ from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 
 _SLOW_INTERVALS: Final = 3
-"""For how many more report intervals a reader still counts as slow. Its last ack may have arrived
-just after the timeout."""
+"""For how many report intervals a reader is still reported as slow after it has stopped holding a
+delivery for long. Its last ack may have reached RabbitMQ just after the consumer timeout.
+"""
 _POLL_INTERVAL: Final = 0.25
 _POLLS: Final = 20
-"""How many times to try fetching a closed channel's batches, because RabbitMQ requeues them with a
-delay."""
+"""How many times to try fetching the batches of a timed-out channel again. RabbitMQ needs a moment
+to requeue them.
+"""
 
 _log = get_logger("engine")
 
@@ -54,11 +58,16 @@ class _Arrival(NamedTuple):
     state: BatchState
     queue: str
     key: str
-    """The `delivery_key`, or "" if this can't be a redelivery."""
+    """The `delivery_key` that identifies the message, or "" if the message can't be a redelivery.
+    """
 
 
 class ConsumerTimeouts:
-    """Tracks the batches that this server retains, and the redeliveries that it parks."""
+    """Keeps a batch from being handled twice after RabbitMQ's consumer timeout.
+
+    It tracks the batches that this server's clients still work on, and holds back the redeliveries
+    of batches that other clients still work on.
+    """
 
     def __init__(
         self,
@@ -66,9 +75,10 @@ class ConsumerTimeouts:
         tasks: EngineTasks,
         hand_over: Callable[[QueueReader, DeliveredMessage, BatchState], None],
     ) -> None:
-        """Start with nothing retained.
+        """Connect to the engine's other parts.
 
-        `hand_over` is called with each delivery that `admit` held back, once it may go to a client.
+        `admit` may hold a delivery back. `hand_over` is called with such a delivery once it may go
+        to a client.
         """
         self._store = store
         self._tasks = tasks
@@ -79,16 +89,20 @@ class ConsumerTimeouts:
         self._by_key: dict[str, KeptBatch] = {}
         self._parked: dict[QueueReader, list[_Arrival]] = {}
         self._unchecked: dict[QueueReader, deque[_Arrival]] = {}
-        """For each reader, the redeliveries that wait for other servers' answers, and all
-        deliveries that arrived after them."""
+        """For each reader, the deliveries that are held back until the other servers have said
+        whether they still work on them. Later deliveries queue up here too, to keep the order.
+        """
         self._oldest: dict[QueueReader, object] = {}
-        """Each reader's oldest delivery at the last report."""
+        """Each reader's oldest unacked delivery at the last `tick`. If it is still the same at the
+        next `tick`, the reader counts as slow.
+        """
         self._slow: dict[QueueReader, int] = {}
-        """How many more intervals each reader counts as slow."""
+        """The slow readers, which may have hit the consumer timeout. Each is mapped to the number
+        of report intervals for which it still counts as slow.
+        """
 
     def start(self, readers: QueueReaders, connection: ClusterConnection, exchange: str) -> None:
-        """Start watching the readers, and reporting to `exchange`, which carries the servers'
-        notices."""
+        """Start watching the readers, and reporting to the other servers through `exchange`."""
         self._readers = readers
         self._claims.start(connection, exchange)
 
@@ -97,20 +111,21 @@ class ConsumerTimeouts:
         self._claims.hear(notice)
 
     async def stop(self) -> None:
-        """Notify the other servers that this one retains no batches any more."""
+        """Tell the other servers that this server no longer works on any timed-out batch."""
         self._readers, self._slow, self._kept, self._by_key = QueueReaders(), {}, {}, {}
         await self._claims.report()
 
     # --- when a channel is lost ---------------------------------------------------------------
 
     def keep(self, reader: QueueReader) -> None:
-        """Retain the batches of a channel that has timed out."""
+        """Let the clients keep working on the batches of a channel that has timed out."""
         kept = self._store.keep(reader, self._settled)
         self._kept.setdefault(reader, []).extend(kept)
         self._by_key.update((each.key, each) for each in kept)
         self._slow[reader] = _SLOW_INTERVALS
-        # RabbitMQ has ignored the acks that were in transit when it closed the channel. So report
-        # those batches as settled, to drop their redeliveries.
+        # Acks that were in transit when RabbitMQ closed the channel are lost, so RabbitMQ will
+        # redeliver those batches. Report the recently acked batches as settled, so that their
+        # redeliveries are dropped.
         self._claims.settled(self._store.recently_settled(reader))
         _log.warning(
             "RabbitMQ's consumer_timeout has passed: the server keeps what its client works on",
@@ -121,9 +136,10 @@ class ConsumerTimeouts:
             self._tasks.start(self._fetch_again(reader, len(kept)))
 
     async def _fetch_again(self, reader: QueueReader, batches: int) -> None:
-        """Fetch the requeued batches of a reader that has no consumer to receive them.
+        """Fetch the batches that RabbitMQ has requeued after a timeout, if no consumer will.
 
-        Left in the queue, they would outlast the servers' memory of which batches are settled.
+        The servers remember only for a while which of these batches are settled. A batch that
+        stayed in the queue for longer would be delivered to a client again.
         """
         with suppress(Refused):
             for _ in range(_POLLS):
@@ -135,17 +151,18 @@ class ConsumerTimeouts:
 
     def _settled(self, batch: KeptBatch) -> None:
         self._claims.settled([batch.key])
-        # Review later, because the broker is in the middle of changing its state.
+        # The broker is in the middle of changing its state, so defer the review of the held-back
+        # redeliveries to the next loop iteration.
         asyncio.get_running_loop().call_soon(self.review)
 
     def forget_arrivals(self, reader: QueueReader) -> set[str]:
-        """Forget a lost channel's parked and unchecked deliveries, and return their batch ids."""
+        """Forget the deliveries that were held back on a lost channel. Return their batch ids."""
         reader.parked, reader.checking = 0, None
         arrivals = *self._parked.pop(reader, ()), *self._unchecked.pop(reader, ())
         return {each.state.id for each in arrivals}
 
     def let_go(self, reader: QueueReader) -> list[int]:
-        """Stop retaining the batches of a reader that is closing, and return their seqs."""
+        """Give up a closing reader's timed-out batches, and return their sequence numbers."""
         return [seq for each in self._kept.pop(reader, ()) for seq in self._store.disown_all(each)]
 
     # --- what RabbitMQ delivers ---------------------------------------------------------------
@@ -155,10 +172,12 @@ class ConsumerTimeouts:
     ) -> bool:
         """Return whether a delivery from `queue` may go to a client now.
 
-        If not, this object takes care of it: it acknowledges, resumes, parks or holds the delivery.
+        If it may not, this object takes over. It acks a batch that is already settled, links a
+        batch that this reader's client still works on to its redelivery, and holds back any other
+        delivery.
         """
-        # If a requeued batch expires, it arrives in `EXPIRED` without the redelivered flag. So
-        # treat everything from there as a possible redelivery.
+        # A batch that expires after being requeued arrives in the queue `EXPIRED` without the
+        # redelivered flag. So treat every message from that queue as a possible redelivery.
         again = message.redelivered or reader.key == EXPIRED
         if not (again and (self._slow or self._claims)) and reader.checking is None:
             return True
@@ -176,8 +195,10 @@ class ConsumerTimeouts:
         return False
 
     def _recognise(self, reader: QueueReader, arrival: _Arrival) -> bool:
-        """Handle a delivery whose batch some server has settled or retains. Return False for
-        others."""
+        """Handle a redelivery of a batch that some server has settled or still works on.
+
+        Return False, and do nothing, for any other delivery.
+        """
         message, kept = arrival.message, self._kept_here(arrival.key)
         if kept is not None and kept.reader is reader:
             self._store.resume(kept, message.delivery_tag or 0)
@@ -196,7 +217,10 @@ class ConsumerTimeouts:
         return kept if kept is not None and self._store.holds(kept) else None
 
     async def _check(self, reader: QueueReader, arrivals: deque[_Arrival]) -> None:
-        """Hand over held deliveries in order, once all servers have reported since they arrived."""
+        """Ask all servers whether they still work on the held-back `arrivals`, and pass them on.
+
+        The deliveries keep their order.
+        """
         checked = reader.checking
         try:
             while arrivals and self._unchecked.get(reader) is arrivals:
@@ -219,7 +243,7 @@ class ConsumerTimeouts:
     # --- for `ServerClaims` -------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Note which readers are slow, and forget the batches that are no longer retained."""
+        """Note which readers have long-unacked deliveries, and forget the finished batches."""
         self._kept = {
             reader: left
             for reader, kept in self._kept.items()
@@ -239,12 +263,12 @@ class ConsumerTimeouts:
         self._slow |= dict.fromkeys([*waiting, *self._kept], _SLOW_INTERVALS)
 
     def claims(self) -> tuple[frozenset[str], frozenset[str]]:
-        """Return the slow queues, and the batches that are retained."""
+        """Return the queues with long-unacked deliveries, and the batches kept after a timeout."""
         kept = frozenset(filter(self._kept_here, self._by_key))
         return frozenset(reader.name for reader in self._slow), kept
 
     async def catch_up(self, queues: Collection[str], besides: QueueReader | None = None) -> None:
-        """Wait until this server knows of every timeout that has occurred in these queues."""
+        """Wait until this server knows of every consumer timeout so far in these queues."""
         await asyncio.gather(*(reader.flush() for reader in self._slow_here(queues, besides)))
 
     def _slow_here(self, queues: Collection[str], besides: QueueReader | None) -> list[QueueReader]:
@@ -256,7 +280,11 @@ class ConsumerTimeouts:
         ]
 
     def review(self) -> None:
-        """Acknowledge parked batches that are settled, and hand over those that nobody retains."""
+        """Reconsider the held-back redeliveries.
+
+        Acknowledge those whose batch is settled, and pass on those that no other client works on
+        any more.
+        """
         for reader, arrivals in list(self._parked.items()):
             del self._parked[reader]
             reader.parked = 0
