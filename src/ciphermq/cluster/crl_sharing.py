@@ -33,7 +33,7 @@ SHARED_CRL_POLL: Final = 1.0  # limit
 which returns no rows unless a CRL has changed.
 """
 
-_FURTHER_ROWS: Final = 8
+_EXTRA_ROWS: Final = 8
 """How many rows each CA has in addition to the row for its CRL in use. Another CRL needs such a row
 only while it revokes a certificate that no newer CRL revokes.
 """
@@ -128,13 +128,13 @@ class SharedCrls:
             in_first = own.parts[0] if replaces else first.crl
             # Write the extra rows before the main row. The main row's old CRL may still be needed,
             # and must then be saved in an extra row before it is overwritten.
-            unshared += await self._write_further(further, own.parts, in_first)
+            unshared += await self._write_extra_rows(further, own.parts, in_first)
             if replaces:
                 await self._table.replace(first.key, first.digest, own.der)
         if unshared:
             raise CatalogError(f"no row is free for {unshared} of the CRLs that are set aside")
 
-    async def _write_further(
+    async def _write_extra_rows(
         self,
         rows: Sequence[_CheckedRow],
         parts: Sequence[RevocationList],
@@ -188,7 +188,7 @@ def _row_keys(ca: x509.Certificate) -> list[bytes]:
     """
     key = ca.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     keys = [sha256(ca.subject.public_bytes() + key).digest()]
-    for _ in range(_FURTHER_ROWS):
+    for _ in range(_EXTRA_ROWS):
         keys.append(sha256(b"postdated" + keys[-1]).digest())
     return keys
 

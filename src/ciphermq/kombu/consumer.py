@@ -41,7 +41,7 @@ def _key(message: Message) -> _Key:
     return message.sender, message.id
 
 
-def _carrier(message: Message) -> bytes:
+def _stored_batch_id(message: Message) -> bytes:
     """Return the id of the batch in which the broker stores `message`."""
     return (message.origin.carrier or message.origin).batch_id
 
@@ -109,7 +109,7 @@ class QueueConsumer:
             key = _key(message)
             if key in self._held:
                 former, self._held[key] = self._held[key], message
-                if _carrier(former) != _carrier(message):
+                if _stored_batch_id(former) != _stored_batch_id(message):
                     former.ack()  # an Outbox has resent the message, so the broker has two copies
                 else:
                     former.settling.drop(former.bits)

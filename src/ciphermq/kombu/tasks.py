@@ -284,11 +284,11 @@ class TransactionalTask(Task):
             return result
 
         try:
-            result = _commit_also_if_ignored(self._once(transaction), with_successors)
+            result = _commit_also_if_ignored(self._inbox_transaction(transaction), with_successors)
         except Retry:
             transaction.too_large.clear()
             if transaction.retries:
-                with self._once(transaction):
+                with self._inbox_transaction(transaction):
                     pass
             raise
         # The callbacks and the next chain step are in the Outbox now, so Celery must not send them
@@ -299,7 +299,7 @@ class TransactionalTask(Task):
         return result
 
     @contextmanager
-    def _once(self, transaction: storing.TaskTransaction) -> Iterator[None]:
+    def _inbox_transaction(self, transaction: storing.TaskTransaction) -> Iterator[None]:
         """Run the block in a transaction that also records the task's message in the Inbox.
 
         If the task has asked for a retry, the same transaction adds the retry to the Outbox. If the

@@ -57,12 +57,12 @@ _BIND: Final = "INSERT INTO ciphermq_bindings VALUES ($1, $2, $3) ON CONFLICT DO
 _UNBIND: Final = """
     DELETE FROM ciphermq_bindings WHERE exchange = $1 AND queue = $2 AND routing_key = $3
 """
-_LEAVE: Final = """
+_MARK_LEFTOVERS: Final = """
     INSERT INTO ciphermq_leftovers SELECT name FROM ciphermq_queues WHERE name = ANY($1::text[])
     ON CONFLICT DO NOTHING
 """
 _LEFTOVERS: Final = "SELECT queue FROM ciphermq_leftovers"
-_USE_AGAIN: Final = "DELETE FROM ciphermq_leftovers WHERE queue = $1"
+_UNMARK_LEFTOVER: Final = "DELETE FROM ciphermq_leftovers WHERE queue = $1"
 _FORGET: Final = """
     DELETE FROM ciphermq_queues
     WHERE name IN (SELECT queue FROM ciphermq_leftovers WHERE queue = ANY($1::text[]))
@@ -173,7 +173,7 @@ class PostgresTopology:
         async def add(connection: Any) -> str | None:
             await connection.execute(_ADD.format(table), spec.name, text)
             if isinstance(spec, QueueSpec):
-                await connection.execute(_USE_AGAIN, spec.name)
+                await connection.execute(_UNMARK_LEFTOVER, spec.name)
             found: str | None = await connection.fetchval(_GET.format(table), spec.name)
             return found
 
@@ -223,7 +223,7 @@ class PostgresTopology:
 
     async def leave(self, queues: list[str]) -> None:
         """Mark these queues as leftovers: they have moved to a journal, but remain in RabbitMQ."""
-        await self._pool.ask(lambda connection: connection.execute(_LEAVE, queues))
+        await self._pool.ask(lambda connection: connection.execute(_MARK_LEFTOVERS, queues))
 
     async def leftovers(self) -> set[str]:
         """Return the names of the queues that were moved to a journal but remain in RabbitMQ."""

@@ -115,7 +115,7 @@ class QueueAdministration:
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
     ) -> int:
         """Move dead letters back to their original queues; return how many messages."""
-        found, returned = await self._all_in_rabbitmq(queue)
+        found, returned = await self._requeue_prefetched(queue)
         waiting, _ = await self._declarations.exact_counts(queue)
         moved = await self._browser.redrive(
             found, messages, waiting=waiting, at_least=returned, check=check
@@ -125,22 +125,22 @@ class QueueAdministration:
 
     async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, bytes]:
         """Return the batch that contains the dead letter `broker_id`."""
-        found, _ = await self._all_in_rabbitmq(queue)
+        found, _ = await self._requeue_prefetched(queue)
         return await self._browser.read_dead(found, broker_id)
 
     async def redrive_dead(self, queue: str, broker_id: int, check: RedriveCheck | None) -> None:
         """Move one dead letter back to its original queue."""
-        found, _ = await self._all_in_rabbitmq(queue)
+        found, _ = await self._requeue_prefetched(queue)
         await self._browser.redrive_dead(found, broker_id, check)
         await self._declarations.recount(queue)
 
     async def drop_dead(self, queue: str, broker_id: int) -> None:
         """Delete one dead letter."""
-        found, _ = await self._all_in_rabbitmq(queue)
+        found, _ = await self._requeue_prefetched(queue)
         await self._browser.drop_dead(found, broker_id, self._payloads.purged)
         await self._declarations.recount(queue)
 
-    async def _all_in_rabbitmq(self, queue: str) -> tuple[Queue, int]:
+    async def _requeue_prefetched(self, queue: str) -> tuple[Queue, int]:
         """Return the queue's prefetched but undelivered batches to RabbitMQ.
 
         Return the queue, and the number of those batches.

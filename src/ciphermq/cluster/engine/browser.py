@@ -119,10 +119,10 @@ class QueueBrowser:
                 if state is not None and at >= offset:
                     found.append((_entry(message, state, queue), message.body))
         if ready:
-            await self._wait_for_return(queue.spec.name, ready)
+            await self._wait_for_requeue(queue.spec.name, ready)
         return found
 
-    async def _wait_for_return(self, name: str, ready: int) -> None:
+    async def _wait_for_requeue(self, name: str, ready: int) -> None:
         """Wait until the queue `name` has `ready` batches again, after we have closed a channel.
 
         RabbitMQ needs a moment to requeue a closed channel's batches. Without this wait, a purge
@@ -202,7 +202,7 @@ class QueueBrowser:
                 else:
                     await channel.basic_ack(message.delivery_tag)
         if kept:
-            await self._wait_for_return(queue.spec.name, kept)
+            await self._wait_for_requeue(queue.spec.name, kept)
         if problem is not None and not moved:
             raise problem
         if not moved and not queue.is_dead:
@@ -319,7 +319,7 @@ class QueueBrowser:
                 raise no_dead_letter(name, broker_id)
         finally:
             if ready:
-                await self._wait_for_return(name, ready)
+                await self._wait_for_requeue(name, ready)
 
     async def _publish(self, sealed: bytes, state: BatchState, key: str) -> None:
         self._moved += 1

@@ -75,7 +75,7 @@ class DelayedBatches:
         """A random string that this server puts into each AMQP message id. Two messages that carry
         the same batch need different ids, even if different servers publish them.
         """
-        self._sent_on: dict[str, asyncio.Task[None]] = {}
+        self._forwarded: dict[str, asyncio.Task[None]] = {}
 
     async def send(self, sealed: Sealed, state: BatchState, names: list[str]) -> None:
         """Publish a batch to its next delay queue or, if it is nearly due, to the queues `names`.
@@ -119,12 +119,12 @@ class DelayedBatches:
 
         Raises `Unavailable` if the caller must try again.
         """
-        sending = self._sent_on.get(message_id)
+        sending = self._forwarded.get(message_id)
         if sending is None:
             sending = asyncio.create_task(self._send_on(message_id, sealed, state, names))
-            self._sent_on[message_id] = sending
-            if len(self._sent_on) > _MAX_KNOWN:
-                del self._sent_on[next(iter(self._sent_on))]
+            self._forwarded[message_id] = sending
+            if len(self._forwarded) > _MAX_KNOWN:
+                del self._forwarded[next(iter(self._forwarded))]
         await asyncio.shield(sending)
 
     async def _send_on(
@@ -145,5 +145,5 @@ class DelayedBatches:
         # Turn every refusal into `Unavailable`, so that the caller retries. This includes refusals
         # by a limit that was lowered while the batch waited.
         except Refused as error:
-            self._sent_on.pop(message_id, None)
+            self._forwarded.pop(message_id, None)
             raise Unavailable(str(error)) from error

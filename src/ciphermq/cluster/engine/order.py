@@ -129,7 +129,7 @@ class ArrivalOrder(Generic[T]):
         self._senders = set(before.values())
         self._held: dict[str, list[_Held[T]]] = {}
         """The held-back batches, by the id of the batch that each waits for."""
-        self._older_came: dict[str, float] = {}
+        self._older_arrived_at: dict[str, float] = {}
         """For each sender that has held-back batches, the last time at which an older batch of that
         sender arrived.
         """
@@ -153,7 +153,9 @@ class ArrivalOrder(Generic[T]):
         The arrival of an older batch from the same sender counts as progress, because RabbitMQ may
         have queued hundreds of older batches behind the held one.
         """
-        return min(max(each.since, self._older_came.get(each.sender, 0)) for each in self._all())
+        return min(
+            max(each.since, self._older_arrived_at.get(each.sender, 0)) for each in self._all()
+        )
 
     def add(
         self, batch: T, batch_id: str, *, sender: str, after: str, now: float, published_ms: int = 0
@@ -164,18 +166,18 @@ class ArrivalOrder(Generic[T]):
         """
         this = _Held(batch, batch_id, now, sender, published_ms)
         if any(each.sender == sender and each.published_ms > published_ms for each in self._all()):
-            self._older_came[sender] = now
+            self._older_arrived_at[sender] = now
         if after and sender in self._senders and not {after, batch_id} & self.known.keys():
             self._held.setdefault(after, []).append(this)
             return []
         self._senders.add(sender)
-        ready = [this, *self._take_behind(batch_id)]
+        ready = [this, *self._take_successors(batch_id)]
         self.known.update((each.batch_id, sender) for each in ready)
         while len(self.known) > _MAX_KNOWN:
             del self.known[next(iter(self.known))]
         return [each.batch for each in ready]
 
-    def _take_behind(self, batch_id: str) -> list[_Held[T]]:
+    def _take_successors(self, batch_id: str) -> list[_Held[T]]:
         """Remove and return the batches that wait for this one, directly or indirectly."""
         found, left = [], deque(self._held.pop(batch_id, []))
         while left:
@@ -192,4 +194,4 @@ class ArrivalOrder(Generic[T]):
         # Start with the batches whose predecessor never arrived. Each is followed by the chain of
         # batches that wait for it.
         firsts = sorted(self._held, key=here.__contains__)
-        return [each.batch for first in firsts for each in self._take_behind(first)]
+        return [each.batch for first in firsts for each in self._take_successors(first)]

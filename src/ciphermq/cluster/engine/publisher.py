@@ -36,7 +36,7 @@ _ELECTION_TIMEOUT: Final = 3.0
 """Seconds for which we retry a refused message, in case its queue is only electing a leader."""
 _ELECTION_RETRY_DELAY: Final = 0.1
 _ALARM_RETRY_DELAY: Final = 0.1
-_MAX_ACCEPTED: Final = 10_000
+_MAX_CONFIRMED_ROUTES: Final = 10_000
 _MAX_FAILURES: Final = 3
 """How many times a message is published if RabbitMQ keeps closing the channel with
 PRECONDITION_FAILED. All senders share the channel, so the cause may be this message or another.
@@ -70,7 +70,7 @@ class ConfirmedPublisher:
         self._channel: Channel | None = None
         self._opening = asyncio.Lock()
         self._orders: dict[str, SendingOrder] = {}
-        self._accepted: set[tuple[str, str]] = set()
+        self._confirmed_routes: set[tuple[str, str]] = set()
         """The routes (exchange and key) on which the current channel has had a confirm."""
         self._waiting: dict[tuple[str, str], _Unconfirmed] = {}
         """The routes (exchange and key) that have unconfirmed messages."""
@@ -194,7 +194,9 @@ class ConfirmedPublisher:
                 # retry.
                 now = asyncio.get_running_loop().time()
                 leaderless_until = leaderless_until or now + _ELECTION_TIMEOUT
-                if limited is not False and (way in self._accepted or now > leaderless_until):
+                if limited is not False and (
+                    way in self._confirmed_routes or now > leaderless_until
+                ):
                     raise QueueFull(
                         f"RabbitMQ refused the batch: a queue for {key!r} is full"
                     ) from error
@@ -217,9 +219,9 @@ class ConfirmedPublisher:
 
     def _confirmed(self, channel: Channel, exchange: str, key: str) -> None:
         if channel is self._channel:
-            if len(self._accepted) >= _MAX_ACCEPTED:
-                self._accepted.clear()
-            self._accepted.add((exchange, key))
+            if len(self._confirmed_routes) >= _MAX_CONFIRMED_ROUTES:
+                self._confirmed_routes.clear()
+            self._confirmed_routes.add((exchange, key))
 
     async def _open(self) -> Channel:
         channel = self._channel
@@ -228,7 +230,7 @@ class ConfirmedPublisher:
         async with self._opening:
             if self._channel is None or self._channel.is_closed:
                 self._channel = await self._connection.channel(confirms=True)
-                self._accepted.clear()
+                self._confirmed_routes.clear()
             return self._channel
 
     # --- failing over from a node that doesn't confirm ----------------------------------------

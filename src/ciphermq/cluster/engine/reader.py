@@ -45,7 +45,7 @@ _CLOSE_TIMEOUT: Final = 5.0
 _REQUEUE_GROUP: Final = 16
 """How many messages are requeued at once. RabbitMQ doesn't keep the order if more than 32 are
 requeued together."""
-_MAX_TAKEN_BACK: Final = 2 * _MAX_PREFETCH
+_MAX_REFETCHED: Final = 2 * _MAX_PREFETCH
 """The most messages that `take_requeued` fetches. The limit is twice a reader's usual maximum
 prefetch, so any further messages probably come from other consumers.
 """
@@ -132,7 +132,7 @@ class QueueReader:
         self._on_gone = on_gone
         self._on_idle = on_idle
         self._is_shared = is_shared
-        self._was_alone = False
+        self._was_only_consumer = False
         """Whether this client was the queue's only consumer when the last channel was lost."""
         self._recovering_until = 0.0
         self._channel: Channel | None = None
@@ -171,7 +171,7 @@ class QueueReader:
         """Whether the queue has waiting messages that the RabbitMQ node should have delivered by
         now.
         """
-        self._distrusts = False
+        self._ignores_deliveries = False
         """Whether we ignore this channel's deliveries, because the node's replica of the queue may
         be damaged. This is set if a node that had failed to deliver waiting messages then sends a
         redelivery.
@@ -231,7 +231,7 @@ class QueueReader:
         channel = await self.connection.channel()
         try:
             await channel.queue_declare(self.name, passive=True)
-            await self._wait_for_return(channel)
+            await self._wait_for_requeue(channel)
         except ChannelNotFoundEntity:
             self._on_gone(self.name)
             raise NotFound(f"queue {self.name!r} is gone from RabbitMQ; declare it again") from None
@@ -244,7 +244,7 @@ class QueueReader:
         channel.closing.add_done_callback(lambda _: self._lost(channel))
         return channel
 
-    async def _wait_for_return(self, channel: Channel) -> None:
+    async def _wait_for_requeue(self, channel: Channel) -> None:
         """Wait until RabbitMQ has requeued the messages of the reader's previous channel.
 
         If we started to consume before that, we would get newer messages first. We wait for the
@@ -262,7 +262,7 @@ class QueueReader:
         if self._has_consumed or self._was_lost:
             self._has_consumed = self._was_lost = False
             self.order = ArrivalOrder(self._before)
-            if self._was_alone:
+            if self._was_only_consumer:
                 self._recovering_until = asyncio.get_running_loop().time() + _RECOVERY_PERIOD
         self._others = 0
 
@@ -283,7 +283,7 @@ class QueueReader:
         if (
             self._consumers and not self.is_recovering()
         ):  # soon after a loss, another consumer may just be our own former one
-            self._was_alone = not self._is_shared(self)
+            self._was_only_consumer = not self._is_shared(self)
         before = self._acked.senders() | dict(self._unacked.values())
         unread: set[str] = set()
         if self.order is not None:
@@ -298,7 +298,9 @@ class QueueReader:
             if message.consumer_tag not in self._consumers
         ]
         self._channel = self.order = None
-        self._overdue = self._distrusts = False  # the next channel gets these messages again
+        self._overdue = self._ignores_deliveries = (
+            False  # the next channel gets these messages again
+        )
         self._consumers, self._prefetch = [], 0
         self._unsettled.clear()
         self._unacked.clear()
@@ -439,8 +441,8 @@ class QueueReader:
             # batches under the numbers of new ones, and acking those would remove the new batches
             # from the queue. The sign is a redelivery from a node that had failed to deliver
             # waiting messages. Ignore all deliveries on the channel from then on.
-            self._distrusts |= self._overdue and bool(message.redelivered)
-            if self._distrusts:
+            self._ignores_deliveries |= self._overdue and bool(message.redelivered)
+            if self._ignores_deliveries:
                 return
             self._heard, self._idle_timeout = asyncio.get_running_loop().time(), _IDLE_TIMEOUT
             self._overdue = False
@@ -495,7 +497,7 @@ class QueueReader:
         if channel is None:
             return
         try:
-            for _ in range(_MAX_TAKEN_BACK):
+            for _ in range(_MAX_REFETCHED):
                 async with self._busy:
                     if channel is not self._channel or size > 2 * _MAX_PREFETCH_BYTES:
                         break
@@ -535,7 +537,7 @@ class QueueReader:
             await close_channel(before)
             channel = await self._open()
             waits = await self._waiting(channel) > 0  # this count comes from the queue's leader
-            if self._distrusts or (waits and self._overdue):
+            if self._ignores_deliveries or (waits and self._overdue):
                 self._channel = None
                 await close_channel(channel)
                 return False
@@ -551,7 +553,7 @@ class QueueReader:
     def read_by(self, connection: ClusterConnection) -> None:
         """Switch to another connection. The reader must have no channel."""
         self.connection, self._idle_timeout, self._overdue = connection, _IDLE_TIMEOUT, False
-        self._distrusts = False
+        self._ignores_deliveries = False
         self.adjust()
 
     # --- acknowledging ------------------------------------------------------------------------

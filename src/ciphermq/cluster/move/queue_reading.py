@@ -27,7 +27,7 @@ _IDLE_TIMEOUT: Final = 5.0
 message that we published to find the queue's end.
 """
 
-_MARK: Final = "ciphermq-mark"
+_MARKER_HEADER: Final = "ciphermq-mark"
 """The header that identifies a marker: a message that we publish to find a queue's end."""
 
 
@@ -38,10 +38,10 @@ class QueueReading:
         self._queue = queue
         self._channel = channel
         self._publisher = publisher
-        self._mark = secrets.token_hex(16)
+        self._marker_id = secrets.token_hex(16)
         self._arrived: deque[DeliveredMessage] = deque()
         self._more = asyncio.Event()
-        self._marking: asyncio.Task[None] | None = None
+        self._marker_task: asyncio.Task[None] | None = None
         self._ended = False
         self.old_marks = 0
         """The number of marker messages that were found from earlier, interrupted readings of the
@@ -52,12 +52,14 @@ class QueueReading:
         """Start consuming the queue, and start publishing the message that marks its end."""
         await self._channel.basic_qos(prefetch_count=_PREFETCH)
         await self._channel.basic_consume(self._queue, self._deliver)
-        self._marking = asyncio.get_running_loop().create_task(self._put_mark())
-        self._marking.add_done_callback(lambda _: self._more.set())
+        self._marker_task = asyncio.get_running_loop().create_task(self._publish_marker())
+        self._marker_task.add_done_callback(lambda _: self._more.set())
         self._channel.closing.add_done_callback(lambda _: self._more.set())
 
-    async def _put_mark(self) -> None:
-        properties = Basic.Properties(message_id=f"mark.{self._mark}", headers={_MARK: self._mark})
+    async def _publish_marker(self) -> None:
+        properties = Basic.Properties(
+            message_id=f"mark.{self._marker_id}", headers={_MARKER_HEADER: self._marker_id}
+        )
         while True:
             try:
                 await self._publisher.publish(b"", properties, exchange="", key=self._queue)
@@ -84,12 +86,12 @@ class QueueReading:
             while self._arrived and not self._ended:
                 message = self._arrived.popleft()
                 tag = message.delivery_tag or 0
-                mark = (message.header.properties.headers or {}).get(_MARK)
+                mark = (message.header.properties.headers or {}).get(_MARKER_HEADER)
                 if mark is None:
                     found.append(message)
-                elif mark != self._mark:
+                elif mark != self._marker_id:
                     self.old_marks += 1
-                self._ended = mark == self._mark
+                self._ended = mark == self._marker_id
             if not found and not self._ended:
                 self._more.clear()
                 await self._wait()
@@ -106,7 +108,7 @@ class QueueReading:
             async with asyncio.timeout(_IDLE_TIMEOUT):
                 await self._more.wait()
         except TimeoutError:
-            if self._marking is None or self._marking.done():
+            if self._marker_task is None or self._marker_task.done():
                 raise Unavailable(
                     f"queue {self._queue!r} can't be read to its end: does another server use it?"
                 ) from None
@@ -115,8 +117,8 @@ class QueueReading:
         """Raise an error if the end marker can no longer arrive."""
         if self._channel.is_closed:
             raise Unavailable(f"queue {self._queue!r} can't be read: the connection is lost")
-        if self._marking is not None and self._marking.done():
-            self._marking.result()
+        if self._marker_task is not None and self._marker_task.done():
+            self._marker_task.result()
 
     async def ack(self, tag: int) -> None:
         """Acknowledge all messages up to and including `tag`."""
@@ -124,5 +126,5 @@ class QueueReading:
 
     async def end(self) -> None:
         """Stop trying to publish the end marker, if that has not succeeded yet."""
-        if self._marking is not None:
-            await end_tasks(self._marking)
+        if self._marker_task is not None:
+            await end_tasks(self._marker_task)

@@ -41,7 +41,7 @@ _DISCONNECT_TIMEOUT: Final = 5.0
 server's own former consumer looks like another server.
 """
 
-_LAST: Final = (EXPIRED, DUE)
+_EMPTIED_LAST: Final = (EXPIRED, DUE)
 """The queues to which RabbitMQ moves expired and delayed messages. They are emptied last, because
 other queues can still fill them."""
 
@@ -108,7 +108,7 @@ class MoveToJournal:
             await asyncio.sleep(_POLL_INTERVAL)
 
     async def _count(self) -> None:
-        names = [*_LAST, *(spec.name for spec in self._shared.queues)]
+        names = [*_EMPTIED_LAST, *(spec.name for spec in self._shared.queues)]
         self._batches = dict.fromkeys(names, 0) | await self._source.batches({*names, *OWN_QUEUES})
 
     async def _declare(self) -> None:
@@ -168,9 +168,9 @@ class MoveToJournal:
         finally:
             await end_tasks(unfinished)
         await self._until_done(self._read_expired)
-        names = [name for name in names if name not in _LAST]
+        names = [name for name in names if name not in _EMPTIED_LAST]
         await self._for_each(names, self._empty_again)
-        await self._for_each(list(_LAST), self._empty_again)
+        await self._for_each(list(_EMPTIED_LAST), self._empty_again)
         await self._finish()
 
     async def _finish(self) -> None:
@@ -238,7 +238,7 @@ class MoveToJournal:
                 return
             await asyncio.sleep(_POLL_INTERVAL)
             await self._require_alone()
-            if sum([await self._empty(name) for name in _LAST]):
+            if sum([await self._empty(name) for name in _EMPTIED_LAST]):
                 since = loop.time()
 
     async def _empty_again(self, name: str) -> None:
@@ -276,7 +276,7 @@ class MoveToJournal:
         """Subtract moved messages from the count of the queue in which they were first counted."""
         for message in found:
             counted = name
-            if name in _LAST and not self._batches[name]:
+            if name in _EMPTIED_LAST and not self._batches[name]:
                 counted = messages.expired_in(message.header.properties)
             self._batches[counted] = max(0, self._batches.get(counted, 0) - 1)
 

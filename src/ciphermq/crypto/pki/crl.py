@@ -178,7 +178,7 @@ def _points(crl: x509.CertificateRevocationList) -> frozenset[str]:
     return frozenset()
 
 
-def _has_all_clients(found: x509.ExtensionType) -> bool:
+def _covers_all_clients(found: x509.ExtensionType) -> bool:
     """Return whether the extension `found` is an issuing distribution point that is harmless.
 
     Such an extension can restrict a CRL to some certificates or reasons. It is harmless if it only
@@ -199,7 +199,7 @@ def _number(crl: x509.CertificateRevocationList) -> int:
         # An unknown critical extension can mark a delta CRL, or a CRL that covers only some
         # certificates. Refuse it, so that it is not mistaken for a complete CRL.
         restricts = extension.critical and extension.oid not in _KNOWN_CRITICAL
-        if restricts and not _has_all_clients(extension.value):
+        if restricts and not _covers_all_clients(extension.value):
             raise RevocationListStale(
                 f"the CRL has a restriction ({extension.oid.dotted_string}) that this "
                 "program doesn't know: a plain, complete CRL is needed"

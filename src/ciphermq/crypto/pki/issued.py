@@ -83,7 +83,7 @@ class IssuedCertificates:
         self._entries: dict[str, _IndexLine] = {}
         self._of_client: dict[str | None, list[str]] = {}
         self._last = 0
-        self._without_line: list[_IndexLine] = []
+        self._unindexed: list[_IndexLine] = []
         self._seen: tuple[int, int] | None = None
 
     def all(self) -> list[Issued]:
@@ -133,14 +133,14 @@ class IssuedCertificates:
         self._register(_line_of(name, issued_as(certificate)))
         # Write the newline before each line, not after it. If a crash leaves a line incomplete, the
         # next line then still starts on its own.
-        lines = b"".join(b"\n" + msgspec.json.encode(entry) for entry in self._without_line)
+        lines = b"".join(b"\n" + msgspec.json.encode(entry) for entry in self._unindexed)
         with suppress(OSError):
             descriptor = ownership.open_file(
                 self._index, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC, disk.PRIVATE
             )
             with os.fdopen(descriptor, "wb", buffering=0) as file:
                 file.write(lines)
-            self._without_line.clear()
+            self._unindexed.clear()
         self._seen = self._state()
 
     def _refresh(self) -> None:
@@ -154,7 +154,7 @@ class IssuedCertificates:
             return
         files = _certificates(self._directory)
         indexed = self._read_index()
-        self._entries, self._of_client, self._without_line = {}, {}, []
+        self._entries, self._of_client, self._unindexed = {}, {}, []
         for name in files:
             entry = indexed.get(name)
             self._register(entry or _line_of(name, self._read(name)), has_line=entry is not None)
@@ -164,7 +164,7 @@ class IssuedCertificates:
         self._entries[entry.file] = entry
         self._of_client.setdefault(entry.client, []).append(entry.file)
         if not has_line:
-            self._without_line.append(entry)
+            self._unindexed.append(entry)
         number = entry.file.partition("-")[0]
         if number.isdecimal():  # a file that somebody else has named may have no number
             self._last = int(number)

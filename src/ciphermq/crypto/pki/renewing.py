@@ -75,7 +75,7 @@ class RenewalOutcome(NamedTuple):
             found["reason"] = self.reason
         if self.certificates:
             found["serials"] = [names.format_serial(one.serial_number) for one in self.certificates]
-            found["not_after"] = _spell(dates.validity_ms(self.certificates[0])[1])
+            found["not_after"] = _iso_time(dates.validity_ms(self.certificates[0])[1])
         return found
 
 
@@ -255,14 +255,14 @@ def name_of(certificate: x509.Certificate) -> str:
     return own.name if own.is_client else f"server {', '.join(names.server_hosts(certificate))}"
 
 
-def _spell(ms: int) -> str:
+def _iso_time(ms: int) -> str:
     return f"{dates.from_ms(ms):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def log(authority: CaDirectory, outcome: RenewalOutcome, request: bytes, now_ms: int) -> None:
     """Append a line of JSON about a request to the log, durably."""
     entry = {
-        "time": _spell(now_ms),
+        "time": _iso_time(now_ms),
         **outcome.fields(),
         "request_sha256": sha256(request).hexdigest(),
     }

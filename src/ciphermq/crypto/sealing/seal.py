@@ -74,9 +74,9 @@ class BatchSealer:
             ),
         )
         self._last_ms = -math.inf
-        self._steady = False
+        self._seals_often = False
         """Whether the last two batches were sealed at most `ENCAPSULATION_LIFETIME` apart."""
-        self._ahead: dict[str, Encapsulation] = {}
+        self._precomputed: dict[str, Encapsulation] = {}
         """The precomputed key encapsulations for the next batch, by receiver."""
 
     def encapsulate_ahead(self) -> None:
@@ -85,8 +85,10 @@ class BatchSealer:
         This does nothing unless the last two batches were sealed in quick succession. Many sealers
         never seal a second batch, and the work would be wasted on them.
         """
-        if self._steady and not self._ahead:
-            self._ahead = {name: each.encapsulate() for name, each in self._encapsulators.items()}
+        if self._seals_often and not self._precomputed:
+            self._precomputed = {
+                name: each.encapsulate() for name, each in self._encapsulators.items()
+            }
 
     @cached_property
     def _encapsulators(self) -> dict[str, HybridEncapsulator]:
@@ -122,15 +124,15 @@ class BatchSealer:
         )
         steady = 0 <= created_ms - self._last_ms <= ENCAPSULATION_LIFETIME * 1000
         if not steady:
-            self._ahead = {}
+            self._precomputed = {}
         wraps = b""
         for receiver in self._receivers:
             info = derivation.wrap_info(header_bytes, receiver.client, receiver.key_id)
-            if (ahead := self._ahead.pop(receiver.client, None)) is not None:
+            if (ahead := self._precomputed.pop(receiver.client, None)) is not None:
                 wraps += ahead.wrap(session_key, info)
             else:
                 wraps += keys.wrap(receiver.suite, receiver.public_key, session_key, info)
-        self._last_ms, self._steady = created_ms, steady
+        self._last_ms, self._seals_often = created_ms, steady
         return assemble(header_bytes, wraps, batch_keys.body, body.data, self._signer, self._label)
 
 

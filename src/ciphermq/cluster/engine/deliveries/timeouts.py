@@ -183,7 +183,7 @@ class ConsumerTimeouts:
             return True
         key = delivery_key(queue, message.header.properties.message_id, state) if again else ""
         arrival = _Arrival(message, state, queue, key)
-        if self._recognise(reader, arrival):
+        if self._handle_if_known(reader, arrival):
             return False
         if reader.checking is None:
             if not (self._claims.is_slow(queue) or self._slow_here({queue}, reader)):
@@ -194,7 +194,7 @@ class ConsumerTimeouts:
         self._unchecked[reader].append(arrival)
         return False
 
-    def _recognise(self, reader: QueueReader, arrival: _Arrival) -> bool:
+    def _handle_if_known(self, reader: QueueReader, arrival: _Arrival) -> bool:
         """Handle a redelivery of a batch that some server has settled or still works on.
 
         Return False, and do nothing, for any other delivery.
@@ -237,7 +237,7 @@ class ConsumerTimeouts:
 
     def _resume(self, reader: QueueReader, arrival: _Arrival) -> None:
         has = not reader.closed and reader.has(arrival.message)
-        if has and not self._recognise(reader, arrival):
+        if has and not self._handle_if_known(reader, arrival):
             self._hand_over(reader, arrival.message, arrival.state)
 
     # --- for `ServerClaims` -------------------------------------------------------------------

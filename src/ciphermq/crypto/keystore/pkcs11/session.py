@@ -137,7 +137,7 @@ class ModuleThread:
             self._jobs.get().run(self)
 
 
-_owners: Guarded[tuple[int, str], ModuleThread] = Guarded[
+_module_threads: Guarded[tuple[int, str], ModuleThread] = Guarded[
     tuple[int, str], ModuleThread
 ]().kept_at_forks()
 """The thread of each module, by process id and module path. A forked child keeps its parent's
@@ -153,7 +153,7 @@ def thread_of(path: str) -> ModuleThread:
     parent's sessions can't be used.
     """
     key = (os.getpid(), path)
-    with _owners.lock() as owners:
+    with _module_threads.lock() as owners:
         owner = owners.get(key)
         if owner is None:
             owner = owners[key] = ModuleThread(path)

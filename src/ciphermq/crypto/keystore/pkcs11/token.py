@@ -73,7 +73,7 @@ class Token:
         """
         self.on_serial: Callable[[str], None] | None = None
         """A callback that gets the token's serial number when `check_private` first succeeds."""
-        self._reached: TokenAddress | None = None
+        self._session_address: TokenAddress | None = None
         """The label and serial number of the device on which the last session was opened. If there
         is a PIN, that device has accepted it.
         """
@@ -271,7 +271,11 @@ class Token:
     def _in_session(self, owner: ModuleThread, work: Callable[[TokenSession], T]) -> T:
         """Run `work` in a session. Called in the module's thread."""
         has_pin = self._pin is not None
-        session = None if self._reached is None else owner.sessions.get((self._reached, has_pin))
+        session = (
+            None
+            if self._session_address is None
+            else owner.sessions.get((self._session_address, has_pin))
+        )
         if session is not None and session.pin == self._pin:
             try:
                 result: T = work(session)
@@ -321,7 +325,7 @@ class Token:
                 former.close()
             session = open_session(owner, found.address, found.token, self._pin)
         owner.sessions[key] = session
-        self._reached = found.address
+        self._session_address = found.address
         self._serial = self._serial or found.address.serial
         return session
 
