@@ -138,7 +138,7 @@ def _follow(file: MoveFile, target: EngineKind, *, as_json: bool, vhost: str) ->
     while True:
         note = file.read()
         if note is None or note.step is MoveStep.REFUSED:
-            reason = "the note of the move is gone" if note is None else note.reason
+            reason = "the file that records the move is gone" if note is None else note.reason
             raise PreconditionFailed(
                 f"nothing has moved, and the server goes on as before: {reason}"
             )
@@ -273,5 +273,5 @@ def describe(note: MoveNote) -> str:
         named = ", ".join(f"{name} ({messages})" for name, messages in note.kept.items())
         said.append(f"these can't move and stay in the journal: {named}")
     if note.reason:
-        said.append(f"it waits: {note.reason}")
+        said.append(f"the move is waiting: {note.reason}")
     return "; ".join(said)

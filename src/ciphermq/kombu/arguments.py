@@ -78,7 +78,7 @@ def _dead_letter_route(queue: str, left: dict[str, Any], prefix: str) -> dict[st
         route = {"dead_letter_exchange": f"{prefix}{exchange}"}
         return route if key is None else {**route, "dead_letter_key": key}
     if not key:
-        warn_ignored(queue, DEAD_LETTER_EXCHANGE, f"the default one needs {DEAD_LETTER_KEY}")
+        warn_ignored(queue, DEAD_LETTER_EXCHANGE, f"the default exchange needs {DEAD_LETTER_KEY}")
         return {}
     return {"dead_letter_exchange": "", "dead_letter_key": f"{prefix}{key}"}
 

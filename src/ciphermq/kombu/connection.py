@@ -140,7 +140,7 @@ def _names(value: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def _seconds(value: Any, above: float = 0) -> float:
-    wanted = f"it is a number of seconds above {above:g}, or a duration such as 15m"
+    wanted = f"expected a number of seconds above {above:g}, or a duration such as 15m"
     try:
         seconds = parse_duration(value) if isinstance(value, str) else to_seconds(value)
     except UsageError as error:
@@ -153,14 +153,14 @@ def _seconds(value: Any, above: float = 0) -> float:
 def _size(value: Any) -> int:
     size = parse_size(value) if isinstance(value, str) else value
     if isinstance(size, bool) or not 1 <= size < math.inf:
-        raise UsageError("it is a number of bytes above 0, or a size such as 10MB")
+        raise UsageError("expected a number of bytes above 0, or a size such as 10MB")
     return int(size)
 
 
 def _switch(value: Any) -> bool:
     word = str(value).strip().lower()
     if word not in {"true", "yes", "on", "1", "false", "no", "off", "0"}:
-        raise UsageError("it is true or false")
+        raise UsageError("expected true or false")
     return word in {"true", "yes", "on", "1"}
 
 

@@ -144,7 +144,7 @@ class BrokerLink:
         error = task.exception()
         reason = None if error is None else str(error)
         if reason is not None and reason != self._event_failure:
-            _log.warning("events, and commands to all workers, are not sent", reason=reason)
+            _log.warning("Celery events and broadcast commands can't be sent", reason=reason)
         self._event_failure = reason
 
     # --- receiving --------------------------------------------------------------------------------

@@ -229,7 +229,7 @@ class RabbitEngine:
                 await self._tasks.finish()  # a channel lost meanwhile may have started more tasks
                 await self._intake.timeouts.stop()
         except TimeoutError:
-            _log.warning("RabbitMQ does not answer: it delivers again what was not settled")
+            _log.warning("RabbitMQ does not answer: it will redeliver the unacknowledged messages")
         await self._declarations.stop()
         await self._notices.stop()
         await self._tasks.cancel()

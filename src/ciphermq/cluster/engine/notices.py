@@ -122,7 +122,10 @@ class ServerNotices:
             while not (await asyncio.wait([channel.closing], timeout=_CHECK_INTERVAL))[0]:
                 await channel.queue_bind(self._queue, CHANGES)
         except ChannelNotFoundEntity as error:
-            _log.error("the route for notices was gone from RabbitMQ", reason=str(error))
+            _log.error(
+                "the exchange or queue that connects the servers was deleted in RabbitMQ",
+                reason=str(error),
+            )
             return True
         except FAILURES:
             pass

@@ -694,7 +694,9 @@ class QueueReader:
                 if await self._on_idle(self):
                     return
             except (Refused, *FAILURES) as error:
-                _log.warning("a queue can't be left now", queue=self.name, reason=str(error))
+                _log.warning(
+                    "prefetched messages can't be requeued now", queue=self.name, reason=str(error)
+                )
         self._leaving = False
 
     async def close(self) -> None:

@@ -55,7 +55,9 @@ class EngineTasks:
                 if not self.running:
                     raise
                 if not logged:  # log only once, because this can go on for hours
-                    _log.warning("waits for the cluster", reason=str(error))
+                    _log.warning(
+                        "RabbitMQ or PostgreSQL is unavailable: retrying", reason=str(error)
+                    )
                     logged = True
                 await asyncio.sleep(_RETRY_DELAY)
 

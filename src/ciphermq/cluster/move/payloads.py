@@ -209,7 +209,10 @@ class PayloadsToJournal:
         try:
             await self._target.incoming.declare([QueueSpec(name, owner=client)])
         except PreconditionFailed as error:  # an administrator has declared a queue of that name
-            _log.warning("a payload is another client's", reason=str(error))
+            _log.warning(
+                "a large payload's queue already exists with another owner or other settings",
+                reason=str(error),
+            )
 
     async def _copy(self, name: str) -> None:
         async with self._locks[name]:

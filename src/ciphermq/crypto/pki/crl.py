@@ -132,7 +132,7 @@ class RevocationList:
             )
         if now_ms < self.this_update_ms - skew * 1000:
             raise ClockWrong(
-                f"CRL {self.number} is of {dates.to_text(self.this_update_ms)}, but "
+                f"CRL {self.number} is dated {dates.to_text(self.this_update_ms)}, but "
                 f"this machine's clock says {dates.to_text(now_ms)}: set the clock. If it is "
                 f"right, {_RENEWAL if self.grace_days is None else _NEXT_RUN}"
             )

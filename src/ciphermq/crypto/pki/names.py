@@ -334,8 +334,8 @@ def check_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Ce
     """Raise `CertificateError` when none of `authorities` has issued `certificate` directly."""
     if not any(issued_by(certificate, authority) for authority in authorities):
         raise CertificateError(
-            f"the certificate is of {certificate.issuer.rfc4514_string()!r}, whose clients are not "
-            "accepted here. To accept them, add that CA to the file of trusted CAs"
+            f"the certificate was issued by {certificate.issuer.rfc4514_string()!r}, whose "
+            "clients are not accepted here. To accept them, add that CA to the file of trusted CAs"
         )
 
 

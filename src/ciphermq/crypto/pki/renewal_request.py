@@ -94,7 +94,7 @@ class RenewalRequest(NamedTuple):
 
     def why_not_current(self, now_ms: int) -> str | None:
         """Return why the request's date is not acceptable at `now_ms`, or None if it is."""
-        made = f"the request is of {dates.to_text(self.made_ms)}"
+        made = f"the request is dated {dates.to_text(self.made_ms)}"
         if self.made_ms > now_ms + limits.CLOCK_SKEW * 1000:
             return f"{made}, and it is {dates.to_text(now_ms)} here: one of the clocks is wrong"
         if self.made_ms < now_ms - RENEWAL_REQUEST_LIFETIME * 1000:

@@ -141,7 +141,7 @@ def _check_genuine(authority: CaDirectory, request: RenewalRequest) -> None:
     if first.only_connects:
         raise CertificateError(f"the request of {first.name!r} is signed by its key for TLS alone")
     if any(not each.only_connects or each.name != first.name for each in others):
-        raise CertificateError(f"{first.name!r} asks for a certificate that is another's")
+        raise CertificateError(f"{first.name!r} asks for another holder's certificate")
 
 
 def _judge(

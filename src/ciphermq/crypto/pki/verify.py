@@ -169,8 +169,8 @@ class ChainVerifier:
         """Raise `CertificateError` when none of the CAs has issued `certificate` directly."""
         if not any(names.issued_by(certificate, authority) for authority in self.authorities):
             raise CertificateError(
-                f"the certificate is of {certificate.issuer.rfc4514_string()!r}, which is not "
-                "trusted here any more"
+                f"the certificate was issued by {certificate.issuer.rfc4514_string()!r}, which "
+                "is not trusted here any more"
             )
 
     def use_crl(self, der: bytes) -> RevocationList:

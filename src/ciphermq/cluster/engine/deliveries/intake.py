@@ -199,7 +199,10 @@ class DeliveryIntake:
 
     async def _set_aside(self, reader: QueueReader, message: DeliveredMessage) -> None:
         """Move a message that is not a CipherMQ batch to a separate queue."""
-        _log.error("a message in RabbitMQ is no batch, and set aside", queue=reader.name)
+        _log.error(
+            "a message from another program is moved to the queue ciphermq.foreign",
+            queue=reader.name,
+        )
         await self._tasks.until_done(lambda: self._set_aside_queue.keep(message))
         reader.ack_message(message)
 
@@ -304,7 +307,11 @@ def _can_serve(reader: QueueReader, state: BatchState) -> bool:
         foreign_kind()
     except NotInstalled as error:
         if not reader.unreadable:
-            _log.error("a message stays in RabbitMQ", queue=reader.name, reason=str(error))
+            _log.error(
+                "a message can't be delivered, and stays in RabbitMQ",
+                queue=reader.name,
+                reason=str(error),
+            )
         reader.unreadable += 1
         reader.adjust()
         return False

@@ -278,7 +278,7 @@ class Returns:
             try:
                 await self._send(entry, name, again=was_delivered)
             except Refused as error:
-                _log.warning("a batch can't be returned yet", reason=str(error))
+                _log.warning("a batch can't be requeued in RabbitMQ yet", reason=str(error))
                 if entry.live and bits:
                     self._broker.state.put_back(entry, bits, self._clock.steady())
             else:

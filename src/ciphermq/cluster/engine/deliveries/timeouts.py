@@ -128,7 +128,7 @@ class ConsumerTimeouts:
         # redeliveries are dropped.
         self._claims.settled(self._store.recently_settled(reader))
         _log.warning(
-            "RabbitMQ's consumer_timeout has passed: the server keeps what its client works on",
+            "RabbitMQ's consumer_timeout has passed: the client can still finish its messages",
             queue=reader.name,
             batches=len(kept),
         )
