@@ -56,7 +56,7 @@ class MessageAdmission:
     def __init__(
         self, settings: ConnectionSettings, client: str, routes: DeclaredRoutes, queue: str
     ) -> None:
-        """Prepare the checks for `queue`, as Kombu names it. `client` is this identity's name."""
+        """Prepare the checks. `queue` is Kombu's name of the queue, and `client` is our own id."""
         self._settings = settings
         self._client = client
         self._routes = routes

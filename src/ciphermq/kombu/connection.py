@@ -28,7 +28,7 @@ behind.
 
 
 class ConnectionSettings(msgspec.Struct, frozen=True):
-    """How an application uses a broker."""
+    """The settings of one Kombu connection: its broker, its identity, and what it accepts."""
 
     url: str | None = None
     """The broker's URL, or None to use the URL that is stored in the identity."""
@@ -57,8 +57,9 @@ class ConnectionSettings(msgspec.Struct, frozen=True):
     strict_routes: bool = False
     """Whether to refuse a message that came by a route that this connection has not declared."""
     dead_letters_from: tuple[str, ...] = ()
-    """The queues whose dead letters this application consumes from another queue. A dead letter
-    still has its original route, so the routes to these queues are accepted too.
+    """The queues whose dead letters may be routed to a queue that this application consumes. A dead
+    letter keeps the exchange and routing key with which it was sent, so messages that were sent to
+    these queues are accepted too.
     """
 
 

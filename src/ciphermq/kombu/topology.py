@@ -161,9 +161,9 @@ class KombuTopology:
             await self._declare(name, rest)
 
     async def _set_dead_letter_route(self, queue: str) -> None:
-        """Try to set a queue's missing dead-letter route, and log a refusal.
+        """Try to set the dead-letter exchange that a queue still lacks, and log a refusal.
 
-        The queue works without the route, and keeps its dead letters in ``dead.<name>``.
+        Without that exchange the queue still works, and its dead letters go to ``dead.<name>``.
         """
         name, route = self._missing_routes.pop(queue)
         try:

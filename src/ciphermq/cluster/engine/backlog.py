@@ -86,7 +86,9 @@ class Backlog:
         self._now_ms = time_of_day
         self._queues: dict[str, _Waiting] = {}
         self._listed_ms = 0
-        """When the queues were last listed. A queue that was not in that list was created later."""
+        """When `listed` was last called. A queue that was not in its list was created later, so the
+        queue's batches can't be older than this.
+        """
         self._must_request = True
 
     def batches(self, name: str) -> int:

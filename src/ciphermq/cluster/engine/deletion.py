@@ -120,7 +120,7 @@ class ConditionalDeletion:
         readers = self._readers.of(name)
         try:
             for reader in readers:
-                # If the channel is lost, RabbitMQ requeues everything anyway.
+                # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
                 with suppress(Refused, *FAILURES):
                     await reader.stop()
                 await self._returns.requeue_ready(reader)

@@ -67,7 +67,7 @@ class QueuePausing:
         await self._topology.learn_queue(name)
         for reader in self._readers.of(name):
             if reader.queue.spec.paused and (reader.consumers or ready_entries(reader.queue)):
-                # If the channel is lost, RabbitMQ requeues everything anyway.
+                # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
                 with suppress(Refused, *FAILURES):
                     await self._manager.requeue_ready(reader)
 

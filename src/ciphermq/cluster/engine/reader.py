@@ -191,8 +191,9 @@ class QueueReader:
         installed.
         """
         self.checking: asyncio.Event | None = None
-        """Not None while new deliveries are held back, to ask the other servers whether they still
-        work on those batches. The event is set when that check ends.
+        """An event that is set when the other servers have said whether they still work on the
+        batches that were just redelivered here. It is None unless deliveries are being held back
+        for that answer.
         """
         self.requeuing = asyncio.Lock()
         """Held while the reader's batches are requeued, because two concurrent requeues would mix
@@ -325,7 +326,7 @@ class QueueReader:
         self._lost(channel)
 
     def is_recovering(self) -> bool:
-        """Return whether the reader recently lost a channel as the queue's only consumer."""
+        """Return whether a channel was lost recently while no other client consumed the queue."""
         return asyncio.get_running_loop().time() < self._recovering_until
 
     async def has_former_consumer(self) -> bool:

@@ -203,7 +203,7 @@ class ReaderManager:
             for reader in self._readers:
                 since = self._clock() - int(_STALE_AFTER * 1000)
                 if reader.key not in OWN_READERS and self._returns.has_waited(reader, since):
-                    # If the channel is lost, RabbitMQ requeues everything anyway.
+                    # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
                     with suppress(Refused, *FAILURES):
                         await self.requeue_ready(reader)
 
@@ -211,7 +211,7 @@ class ReaderManager:
         """Requeue everything that a reader holds, and stop the reader."""
         for held in list(reader.queue.held.values()):
             self._broker.return_undelivered(held, self._clock())
-        # If the channel is lost, RabbitMQ requeues everything anyway.
+        # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
         with suppress(Refused, *FAILURES):
             await reader.stop()
         if reader.key not in OWN_READERS:

@@ -143,6 +143,6 @@ class ConsumerTakeover:
         for name in names:
             for reader in self._readers.of(name):
                 if not reader.is_used and (reader.consumers or reader.oldest()):
-                    # If the channel is lost, RabbitMQ requeues everything anyway.
+                    # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
                     with suppress(Refused, *FAILURES):
                         await self._manager.requeue_ready(reader)

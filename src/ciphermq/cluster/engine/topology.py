@@ -62,8 +62,8 @@ class ClusterTopology:
     """Changes the cluster's topology, and keeps this server's copy of it up to date."""
 
     repair: Repairs
-    """Declares again what RabbitMQ has lost. The engine sets this attribute before the first use.
-    It can't be a constructor argument, because its own constructor needs this object.
+    """The object that recreates the queues and exchanges that RabbitMQ has lost. The engine sets
+    this attribute after construction, because the two objects refer to each other.
     """
 
     def __init__(

@@ -89,8 +89,8 @@ class ConsumerTimeouts:
         self._by_key: dict[str, KeptBatch] = {}
         self._parked: dict[QueueReader, list[_Arrival]] = {}
         self._unchecked: dict[QueueReader, deque[_Arrival]] = {}
-        """For each reader, the deliveries that are held back until the other servers have said
-        whether they still work on them. Later deliveries queue up here too, to keep the order.
+        """For each reader, the redelivered batches that are held back until we know whether another
+        server's client still works on them. Later deliveries queue up here too, to keep the order.
         """
         self._oldest: dict[QueueReader, object] = {}
         """Each reader's oldest unacked delivery at the last `tick`. If it is still the same at the
