@@ -60,7 +60,7 @@ class VerifiedGroup(GroupRecord, frozen=True):
 def make(signer: Signer, record: GroupRecord) -> bytes:
     """Sign `record` and return it encoded. The record must name the signer's certificate.
 
-    Raises `UsageError` if the record is invalid, so that every client would refuse it.
+    Raises `UsageError` for an invalid record, which every client would refuse.
     """
     body = grouprecord.encode_body(record)
     return grouprecord.build(body, signer.chain, signer.sign(grouprecord.signed_bytes(body)))

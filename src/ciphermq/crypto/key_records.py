@@ -77,7 +77,7 @@ def make(
 ) -> bytes:
     """Make a signed key record.
 
-    Raises `UsageError` if the record is invalid, so that every client would refuse it.
+    Raises `UsageError` for an invalid record, which every client would refuse.
     """
     record = KeyRecord(
         client=client,

@@ -46,7 +46,7 @@ class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def read(cls, authority: Path) -> Enrolment:
-        """Read the enrolment of the CA in this directory. Raises `AuthorityError` if that fails."""
+        """Read the renewal settings of the CA in this directory, or raise `AuthorityError`."""
         path = authority / ENROLMENT
         try:
             return msgspec.json.decode(textfile.decode(textfile.read_config(path)), type=cls)

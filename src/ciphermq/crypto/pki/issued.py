@@ -145,10 +145,11 @@ class IssuedCertificates:
 
     def _refresh(self) -> None:
         """Reload the index if other processes have issued certificates since the last call."""
-        # `_state` has two values, because neither reveals every change. The index's size grows with
-        # each certificate that this release issues, even if they follow each other too quickly to
-        # change a modification time. Older releases don't write the index, but their certificates
-        # change the directory's modification time.
+        # To detect a change, `_state` returns both the index's size and the directory's
+        # modification time, because neither reveals every change. The index's size grows with each
+        # certificate that this release issues, even if they follow each other too quickly to change
+        # a modification time. Older releases don't write the index, but their certificates change
+        # the directory's modification time.
         state = self._state()
         if state is not None and state == self._seen:
             return

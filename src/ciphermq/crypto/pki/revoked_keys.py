@@ -97,7 +97,10 @@ def reason_in(entry: x509.RevokedCertificate) -> x509.ReasonFlags:
 
 
 def store_unrecorded(authority: Path, certificate: x509.Certificate) -> None:
-    """Store a certificate that ``issued/`` lacks, so that its key is known once it is revoked."""
+    """Store a certificate that the CA has no record of, and that is or will be revoked.
+
+    A CRL lists only serial numbers, so the CA needs the certificate to know which key is revoked.
+    """
     path = authority / _UNRECORDED / f"{certificate.serial_number:x}.crt"
     with disk.writing(path):
         disk.make_private_directory(path.parent)

@@ -184,15 +184,15 @@ class Hello(Packed, frozen=True):
     SHA-256 of its certificate.
     """
     takes_alerts: bool = False
-    """Server only: whether it supports ALERTS."""
+    """Server only: whether the server supports ALERTS."""
     takes_updates: bool = False
-    """Server only: whether it supports UPDATE."""
+    """Server only: whether the server supports UPDATE."""
     takes_pauses: bool = False
-    """Server only: whether it supports PAUSE."""
+    """Server only: whether the server supports PAUSE."""
     takes_dead_ids: bool = False
-    """Server only: whether it supports DEAD_READ, DEAD_REDRIVE and DEAD_DROP."""
+    """Server only: whether the server supports DEAD_READ, DEAD_REDRIVE and DEAD_DROP."""
     takes_transient: bool = False
-    """Server only: whether it passes transient batches on without storing them."""
+    """Server only: whether the server passes transient batches on without storing them."""
     store_id: str = ""
     """Server only: an id of the broker's stored data. It changes if the broker loses all its queues
     or all its key records.
@@ -200,10 +200,10 @@ class Hello(Packed, frozen=True):
     awaits_records: bool = False
     """Server only: whether it has lost the key record of this client or of one of its groups."""
     takes_renewals: bool = False
-    """Server only: whether it supports RENEWAL_ASK, RENEWAL_LIST and RENEWAL_PUT."""
+    """Server only: whether the server supports RENEWAL_ASK, RENEWAL_LIST and RENEWAL_PUT."""
     renews_only: bool = False
-    """Client only: whether it connects only to get CRLs and renew its certificate. A server allows
-    such a connection even if the client's certificate has expired.
+    """Client only: whether the client connects only to get CRLs and renew its certificate. A server
+    allows such a connection even if the client's certificate has expired.
     """
     takes_repeats: bool = False
     """Client only: whether a DELIVER may omit a sealed batch that the client has just received."""

@@ -64,7 +64,7 @@ def of_public_object(key: Any, name: str) -> PublicKey:
 
 
 def of_certificates(certificates: Iterable[Any]) -> PublicKey | None:
-    """Return the one public key in the token's `certificates`, or None if not exactly one."""
+    """Return the public key in `certificates`, or None if they have none or disagree."""
     found: list[PublicKey] = []
     for each in certificates:
         try:
