@@ -28,7 +28,9 @@ STATE_POLL: Final = 0.5  # limit
 
 _PENDING: Final = ("waiting", "sent")
 RETRIED_TOGETHER: Final = 100
-"""How many rows `retry` restores in one transaction. The relay waits for each transaction."""
+"""How many rows `retry` puts back in one transaction. The number is small because the relay must
+wait for each such transaction.
+"""
 
 _log = get_logger("client")
 
@@ -40,8 +42,7 @@ class OutboxBase:
         self._store = store
 
     def for_relay(self, *, standby: bool) -> tuple[RelayDatabase, Receipts | None, bool]:
-        """Internal: return a relay's connection, the receipt settings, and whether rows are
-        encrypted.
+        """Internal: return (a relay's connection, the receipt settings, whether it encrypts).
 
         Only programs of earlier releases call this.
         """
@@ -52,7 +53,10 @@ class OutboxBase:
     def _checked_source(
         source: object, position: object, message_ids: object
     ) -> tuple[str | None, int]:
-        """Check early the arguments that `add_many` uses only after it has written its rows."""
+        """Check some arguments of `add_many` in advance.
+
+        `add_many` uses them only after it has written its rows, which is too late for an error.
+        """
         if message_ids is not None and not isinstance(message_ids, MutableSequence):
             raise arguments.wrong("message_ids", "a list", message_ids)
         if source is None:
@@ -70,7 +74,7 @@ class OutboxBase:
     # --- looking ----------------------------------------------------------------------------
 
     def position(self, source: str) -> int:
-        """Look up how far a source has been added.
+        """Look up the `position` that `add_many` last stored for a source of messages.
 
         Args:
             source: The name that was given to `add_many`.
@@ -90,7 +94,7 @@ class OutboxBase:
     def promised(self) -> int:
         """The number of messages that were added and are not known to be confirmed or failed.
 
-        With receipts, it is the number of receipts that are owed.
+        With receipts, it is the number of receipts that have not arrived yet.
         """
         return self._store.read(
             _number(
@@ -114,7 +118,7 @@ class OutboxBase:
     def failed(self) -> list[FailedMessages]:
         """List the messages that the relay has stopped sending, for example for lack of a receipt.
 
-        An earlier attempt may have delivered them all the same. If their receipt comes later, they
+        An earlier attempt may nevertheless have delivered them. If their receipt comes later, they
         leave this list.
 
         Returns:
@@ -129,18 +133,20 @@ class OutboxBase:
         """Resend failed messages under their original ids, after the messages that are waiting.
 
         An Outbox with an `identity` keeps a failed message's encrypted payload until its time to
-        live is over, or until `cancel` or `forget_failed`. A forged or revoked row is never sent.
-        An Outbox without an `identity` keeps no failed payloads, so nothing can be retried.
-        A message with a `key` keeps its place in that key.
+        live is over, or until `cancel` or `forget_failed`. A row that was tampered with, or was
+        added under a revoked certificate, is never sent. An Outbox without an `identity` keeps no
+        failed payloads, so nothing can be retried. A message with a `key` keeps its place in that
+        key's order.
 
         Args:
             *message_ids: What `add` has returned, or `FailedMessages.message_ids`.
 
         Returns:
-            How many of them wait again. The others have not failed, or are not `retryable`.
+            How many of the messages are waiting to be sent again. The others have not failed, or
+            are not `retryable`.
 
         Raises:
-            UsageError: One of them is no message id.
+            UsageError: One of them is not a message id.
             StoreError: The Outbox can't be written. Some messages may wait again already.
         """
         rows, now = list(outcomes.by_row(message_ids).items()), self._store.now_ms()
@@ -163,17 +169,19 @@ class OutboxBase:
 
         Args:
             to: The client or group that has lost them.
-            since: All are sent whose receipt "done" has come at this time or later. A time without
-                a time zone is local time. If the receiver's Inbox has `remember`, the time must lie
-                within that: the Inbox refuses older messages without a receipt, until you `cancel`.
+            since: All messages whose "done" receipt came at this time or later are resent. A time
+                without a time zone is local time. If the receiver's Inbox has the setting
+                `remember`, this time must lie within that period. The Inbox refuses older messages
+                without sending a receipt, so they stay in the Outbox until you `cancel` them.
 
         Returns:
-            How many messages wait again, and how many were left out.
+            How many messages are waiting to be sent again, and how many were left out.
 
         Raises:
-            UsageError: The Outbox has had no message for `to`, or `since` is no time in the past.
-            StoreError: The Outbox can't be written. Some messages may wait again already, and
-                another call adds the rest. Until then, their keys may wait.
+            UsageError: The Outbox has had no message for `to`, or `since` is not in the past.
+            StoreError: The Outbox can't be written. Some messages may already have been put back,
+                and another call adds the rest. Until then, later messages with the same `key` may
+                be held up.
         """
         ids.check_receiver(arguments.text("to", to))
         if not isinstance(cast("object", since), datetime):
@@ -188,10 +196,11 @@ class OutboxBase:
         return lost_messages.resend(to, since_ms, now, self._store.read, self._store.bulk_writer())
 
     def forget_failed(self, until_ms: int) -> None:
-        """Remove entries from `failed`, delete their payloads, and unblock their keys.
+        """Remove entries from `failed`, delete their payloads, and unblock their ordering keys.
 
         Args:
-            until_ms: The `at_ms` of the last one to remove. All that failed until then go.
+            until_ms: The `at_ms` of the last entry to remove. All entries that failed up to that
+                time are removed.
 
         Raises:
             StoreError: The Outbox can't be written.
@@ -209,26 +218,27 @@ class OutboxBase:
             Its state, with the receipts that have come.
 
         Raises:
-            UsageError: The Outbox has no receipts, or this is no message id.
+            UsageError: The Outbox has no receipts, or this is not a message id.
             StoreError: The Outbox can't be read.
         """
         return self._store.read(self._state(message_id))
 
     def wait(self, message_id: str, limit: Seconds | None = None) -> MessageState:
-        """Block until no receipt is owed for a message. A relay must be running, in any process.
+        """Block until a message needs no further receipt. A relay must be running, in any process.
 
-        In an event loop, use `wait_async`: this call would stop a relay of that loop too.
+        In an event loop, use `wait_async`. This call would block the loop, and with it any relay
+        that runs there.
 
         Args:
             message_id: What `add` has returned. Commit its transaction first.
-            limit: How long to wait. None: forever.
+            limit: How long to wait, or None to wait forever.
 
         Returns:
             Its state: `done`, `rejected`, `failed` or `unknown`.
 
         Raises:
             WaitTimeout: `limit` has passed.
-            UsageError: The Outbox has no receipts, or this is no message id.
+            UsageError: The Outbox has no receipts, or this is not a message id.
             StoreError: The Outbox can't be read.
         """
         pauses = _pauses(arguments.optional_seconds("limit", limit))
@@ -237,18 +247,18 @@ class OutboxBase:
         return found
 
     async def wait_async(self, message_id: str, limit: Seconds | None = None) -> MessageState:
-        """Wait until no receipt is owed for a message. A relay must be running, in any process.
+        """Wait until a message needs no further receipt. A relay must be running, in any process.
 
         Args:
             message_id: What `add` has returned. Commit its transaction first.
-            limit: How long to wait. None: forever.
+            limit: How long to wait, or None to wait forever.
 
         Returns:
             Its state: `done`, `rejected`, `failed` or `unknown`.
 
         Raises:
             WaitTimeout: `limit` has passed.
-            UsageError: The Outbox has no receipts, or this is no message id.
+            UsageError: The Outbox has no receipts, or this is not a message id.
             StoreError: The Outbox can't be read.
 
         Cancellation:
@@ -260,14 +270,15 @@ class OutboxBase:
         return found
 
     def cancel(self, *message_ids: str) -> int:
-        """Cancel messages that are waiting, have failed, or were rejected and are kept.
+        """Cancel messages that are waiting or have failed, or rejected ones that are stored.
 
         The messages are then listed in `failed`, and can't be retried.
 
-        Cancelling recalls nothing: a message that was sent, or is being sent, may still be
-        delivered. That includes a delayed message, which the relay sends at once and the broker
-        delivers when it is due. If a message was already sent, this method logs a warning, and the
-        message's `FailedMessages.detail` says so. A cancelled message no longer blocks its `key`.
+        Cancelling can't take a message back from the broker: a message that was sent, or is being
+        sent, may still be delivered. That includes a delayed message, which the relay sends at once
+        and the broker delivers when it is due. If a message was already sent, this method logs a
+        warning, and the message's `FailedMessages.detail` says so. A cancelled message no longer
+        blocks later messages with its `key`.
 
         Args:
             *message_ids: What `add` has returned.
@@ -276,7 +287,7 @@ class OutboxBase:
             How many of them were still in the Outbox.
 
         Raises:
-            UsageError: One of them is no message id.
+            UsageError: One of them is not a message id.
             StoreError: The Outbox can't be written.
         """
         asked = outcomes.by_row(message_ids)

@@ -1,8 +1,8 @@
-"""Limits how many of an Outbox's messages may lack a receipt.
+"""Limits how many of an Outbox's messages for one destination (route) may lack a receipt.
 
 Counting the messages reads all rows of a route, and a counter in a table would make transactions
-wait for each other. So a process caches each count for a while. The more rows a count has read, the
-longer the process uses it.
+wait for each other. So a process caches each count for a while. The more rows it had to read for a
+count, the longer it reuses that count.
 """
 
 from __future__ import annotations
@@ -23,11 +23,17 @@ IF_SENT: Final = "Is a receiver running, with an Inbox and the right to publish 
 
 _COUNT_AFTER_MS: Final = 5000
 _COUNT_PARTS: Final = 16
-"""A process counts again once it has used 1/16 of the free capacity that its last count found."""
+"""A process counts the messages again once it has used 1/16 of the free capacity that its last
+count found.
+"""
 _ROWS_PER_MESSAGE: Final = 1000
-"""Even near the limit, a count allows one more message for each 1000 rows that it has read."""
+"""Even near the limit, a process may add one message for each 1000 rows that its last count had to
+read, before it counts again. This bounds the cost of counting.
+"""
 _ROWS_PER_MS: Final = 200
-"""A cached refusal lasts one millisecond for each 200 rows that its count has read."""
+"""If a count finds the Outbox full, that result is reused for one millisecond for each 200 rows
+that the count had to read.
+"""
 _MOST_ROUTES: Final = 10_000
 
 _OWED: Final = (
@@ -41,21 +47,24 @@ class _RouteCount:
     at_ms: int
     lasts_ms: int
     allowed: int = 0
-    """How many messages may be added before the next count."""
+    """How many messages may be added before they must be counted again."""
     refusal: str = ""
     refusal_if_pending: str = ""
-    """The text of a refusal that applies only to keys with pending messages."""
+    """The error message for an ordering key that already has pending messages, or empty if such
+    keys are not refused.
+    """
 
 
 class OutboxCapacity:
-    """One process's latest message count for each route. A race between threads only causes an
-    extra count.
+    """Checks the limit on messages without a receipt, using a cached count for each route.
+
+    Threads may share this object. A race between them only causes an extra count.
     """
 
     def __init__(self) -> None:
         self._counts: dict[object, _RouteCount] = {}
-        """The counts by the route's names, not by its number: SQLite reuses a number after a
-        rollback or a restore.
+        """The cached counts. They are keyed by the route's receivers, exchange and routing key, and
+        not by its number, because SQLite reuses a number after a rollback or a restore.
         """
 
     def check(
@@ -63,9 +72,9 @@ class OutboxCapacity:
     ) -> Operation[None]:
         """Raise `OutboxFull` if `most` messages of this route lack a receipt.
 
-        Messages with a key are counted separately, so that a stuck key doesn't block messages
-        without a key. Until twice `most` is reached, a key without pending messages is still
-        accepted, so that a stuck key doesn't block other keys either.
+        Messages with an ordering `key` are counted separately, so that a stuck key doesn't block
+        messages without a key. Until twice `most` is reached, a key that has no pending messages is
+        still accepted, so that a stuck key doesn't block other keys either.
         """
         keyed = key is not None
         known = self._counts.get(names := _names(route, keyed))
@@ -107,8 +116,9 @@ def _refusing(refusal: str, rows: int, now_ms: int) -> _RouteCount:
 def _count_keyed(number: int, route: Route, most: int, now_ms: int) -> Operation[_RouteCount]:
     rows = count = yield from key_order.count(number)
     least_id = b""
-    # Recovered messages don't count towards the limit. A `retry` or `resend` may recover more of
-    # them between these statements, so read the recovery mark again after each count.
+    # Messages that `retry` or `resend` has put back don't count towards the limit, so count only
+    # the ids after theirs. More may be put back between our statements, so read that lower bound
+    # again after each count.
     while count >= most and least_id != (least_id := (yield from recovered.counted_from(number))):
         count = yield from key_order.count(number, least_id)
     if count < most:

@@ -1,5 +1,7 @@
-"""The data keys of an encrypted Outbox: the key that encrypts a process's new rows, and the keys
-that a relay has opened. `ciphermq.crypto.sealing.rows` defines the format.
+"""The data keys of an encrypted Outbox: the symmetric keys that encrypt its rows.
+
+A process makes a data key for the rows that it adds, and stores it encrypted for its own identity.
+The relay decrypts and verifies those keys. `ciphermq.crypto.sealing.rows` defines the format.
 """
 
 from __future__ import annotations
@@ -33,13 +35,14 @@ from ciphermq.errors import (
 from ciphermq.protocol.envelope import read_header
 
 DATA_KEY_LIFETIME: Final = 3600.0  # limit
-"""How long a process encrypts an Outbox's rows under one data key. Making a new key costs a
-signature.
+"""How long a process uses one symmetric key (data key) to encrypt an Outbox's new rows. Making a
+new key costs a signature.
 """
 
 IDENTITY_RECHECK: Final = 60.0  # limit
-"""How often a process that adds to an encrypted Outbox looks for a renewed certificate and a new
-sealing key."""
+"""How often a process that adds to an encrypted Outbox checks whether its identity has a renewed
+certificate or a new decryption key.
+"""
 
 _MOST_OPENED: Final = 4096
 
@@ -47,8 +50,10 @@ _log = get_logger("client")
 
 
 class AddingKey:
-    """The data key that encrypts new rows. Racing threads may each make a key, which is
-    harmless."""
+    """Provides the symmetric key (data key) that encrypts an Outbox's new rows.
+
+    Threads that race may each make a key, which is harmless.
+    """
 
     def __init__(
         self, identity: Identity | Callable[[], Identity], check: Callable[[Identity], object]
@@ -75,8 +80,9 @@ class AddingKey:
         key, identity = self._key, self._identity
         if key is None or not isinstance(identity, Identity):
             return None
-        # A running web server can outlive its deleted ./ciphermq directory, and no relay would send
-        # rows under the old keys. So notice at once when the certificate file changes.
+        # During development, ./ciphermq may be deleted and made anew while a web server keeps
+        # running. No relay could then send the rows that the server encrypts under the old
+        # identity. So notice at once when the certificate file changes.
         if _certificate_written_ns(identity) != self._checked_file:
             return None
         checked = 0 <= now_ms() - self._checked_ms < IDENTITY_RECHECK * 1000
@@ -124,22 +130,23 @@ def _certificate_written_ns(identity: Identity) -> int | None:
 
 
 def hold_sealing_keys(identity: Identity, place: Callable[[], str]) -> Operation[None]:
-    """Prevent key rotation from deleting a sealing key that the Outbox's rows still need."""
+    """Keep key rotation from deleting the identity's keys that the Outbox's rows still need."""
     keys = identity.keys
     if not isinstance(keys, ScheduledKeys):
         return
     needed = "SELECT DISTINCT data_key FROM ciphermq_outbox_waiting"
     if (yield from failed_payloads.has_table()):
-        # A failed row that doesn't verify is never re-encrypted, so it would hold its old key
-        # forever. Only the rows that may be sent again count.
+        # A failed row that doesn't pass verification is never re-encrypted, so it would keep its
+        # old key from being deleted forever. So count only the failed rows that may be sent again.
         needed += (
             " UNION SELECT data_key FROM ciphermq_outbox_retained WHERE id IN (SELECT id"  # noqa: S608
             f" FROM ciphermq_outbox_failed f WHERE {failed_payloads.MAY_BE_SENT})"
         )
     rows = yield Sql(f"SELECT sealed FROM ciphermq_outbox_key WHERE id IN ({needed})")  # noqa: S608
     kept = (yield Sql(kept_payloads.USED_KEYS)) if (yield from kept_payloads.has_table()) else []
-    # A process of 2.0.0b3 rewrites the main hold file without regard to kept rows. So kept rows
-    # have a hold file of their own.
+    # The needed keys are recorded in files. A process of release 2.0.0b3 rewrites the Outbox's main
+    # file, and knows nothing of the payloads that are kept after their receipts. So the keys of
+    # those payloads are recorded in a separate file.
     kept_place = f"{place()} (kept payloads)"
     try:
         outbox_holds.write_hold(keys, place(), _first_day(keys, (row[0] for row in rows)))
@@ -152,19 +159,22 @@ def hold_sealing_keys(identity: Identity, place: Callable[[], str]) -> Operation
 
 
 def _first_day(keys: ScheduledKeys, data_keys: Iterable[bytes]) -> int:
-    """Return the earliest day whose sealing key is needed to open these sealed data keys."""
+    """Return the day of the identity's oldest key that is needed to decrypt these data keys."""
     used = set()
     for sealed in data_keys:
         with suppress(BatchError):
             used.add(read_header(sealed).receivers[0].key_id)
-    # An uncommitted transaction may have rows that depend on yesterday's key, so hold that too.
+    # An uncommitted transaction may have rows that depend on yesterday's key, so keep that key too.
     day = keys.schedule.period_of(now_ms() // DAY_MS - 1)
     first = keys.first_day_of(used)
     return day if first is None else min(day, first)
 
 
 class OpenedKeys:
-    """The data keys that a relay has verified, by id. Used in one thread, which may block."""
+    """A relay's cache of the verified data keys (the keys that encrypt rows), by id.
+
+    It is used in one thread, and its methods may block.
+    """
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
@@ -181,30 +191,30 @@ class OpenedKeys:
         return self._keys.get(key_id)
 
     def is_outdated(self, key: RowKey) -> bool:
-        """Return whether `key` depends on a former certificate or sealing key of the identity."""
+        """Return whether `key` was made with a former certificate or decryption key."""
         return not key.is_of(self._identity.signer, self._identity.current_key)
 
     def open(self, key_id: bytes, sealed: bytes) -> RowKey:
-        """Verify and open a sealed data key.
+        """Decrypt and verify a data key as it is stored in the database, and cache it.
 
         Raises `RowForged` or `SenderRevoked` if no machine will ever accept the key. Any other
-        error may be this machine's fault, so the caller must not fail the key's rows.
+        error may be this machine's fault, so the caller must not mark the key's rows as failed.
         """
         identity = self._identity
         try:
             try:
                 key = self._open(sealed)
             except KeyMissing:
-                # The process that added the row may have made a newer sealing key, or its clock may
-                # have been ahead. Look for that key, and try again.
+                # The process that added the row may have made a newer decryption key for the
+                # identity, or its clock may have been ahead. Look for that key, and try again.
                 header = read_header(sealed)
                 identity.keys.look_ahead(header.receivers[0].key_id, header.created_ms)
                 key = self._open(sealed)
         except SenderRevoked:
             raise
         except BatchError as error:
-            # Only these exact classes prove tampering. A subclass for an unknown version or suite
-            # may just mean that a newer release has written the key.
+            # Only these exact error classes prove tampering. A subclass for an unknown version or
+            # cipher suite may just mean that a newer release has written the key.
             if type(error) in (MalformedBatch, BadSignature, SenderMismatch):
                 raise RowForged(f"the row's key was changed in the database: {error}") from None
             raise IdentityError(

@@ -1,7 +1,7 @@
 """Named numbers, called marks, that an Outbox stores about itself.
 
-Marks are rows of `ciphermq_outbox_source`, which maps names to numbers. Every relay needs them, and
-a table of their own would require a migration.
+The table `ciphermq_outbox_source` maps names to numbers, for `Outbox.position`. Marks are further
+rows of that table. Every relay needs them, and a table of their own would require a migration.
 """
 
 from __future__ import annotations
@@ -11,47 +11,61 @@ from typing import Final
 from ciphermq.client.database.operations import Operation, Sql
 
 SERVER: Final = "ciphermq: server"
-"""Identifies the PostgreSQL server and table on which the last relay ran."""
+"""The name of the stored number that identifies the PostgreSQL server and table on which the last
+relay ran.
+"""
 
 RESTORED: Final = "ciphermq: restored at"
-"""When a relay last found that the database may have been restored to an earlier state."""
+"""The name of the stored time at which a relay last found that the database may have been restored
+from a backup.
+"""
 
 RESENT: Final = "ciphermq: resent to "
-"""Followed by a receiver's name. A receipt from that receiver whose `reached_ms` is below the
-stored time is for batches from before the last `resend`.
+"""The prefix, before a receiver's name, of a time that `resend` stores. If a receipt from that
+receiver reports only batches from before this time (its `reached_ms` is lower), the receipt may be
+from before the receiver's restore.
 """
 
 RESENT_AT: Final = RESENT + "{} at"
-"""When `resend` last ran for the receiver whose name is filled in."""
+"""The name of the stored time at which `resend` last ran for a receiver. Format it with the
+receiver's name.
+"""
 
 RESENDING_SINCE: Final = "ciphermq: staged for "
-"""Followed by a receiver's name. Stores the `since` of a `resend` that has not yet put back all
-lost messages, so that a further `resend` with a later time doesn't leave them out.
+"""The prefix, before a receiver's name, under which an unfinished `resend` stores its `since`. If
+that call is interrupted, the next `resend` starts from this time, even if it was given a later one.
+Otherwise some lost messages would be left out.
 """
 
 RECOVERED: Final = "ciphermq: recovered in route {}"
-"""For the route whose number is filled in: the creation time of the newest message that `retry` or
-`resend` has brought back. See `recovered`.
+"""The name of the stored creation time of the newest message that `retry` or `resend` has put back
+on a route. Format it with the route's number. See the module `recovered`.
 """
 
 PRUNED: Final = "ciphermq: pruned until"
-"""The time before which receipts have been pruned."""
+"""The name of the stored time before which old receipts have been deleted."""
 
 LAST_PLACE: Final = "ciphermq: last place"
-"""The highest position in key order that a relay has assigned. See `key_order`."""
+"""The name of the counter with which a relay numbers the messages that have an ordering key. See
+the module `key_order`.
+"""
 
 SERVICE: Final = "ciphermq: service"
-"""Present if a `Service` uses this Outbox. See `rejected_messages`."""
+"""A number is stored under this name if a `Service` uses the Outbox. Its relays then keep rejected
+messages: see the module `rejected_messages`.
+"""
 
 STALLED_SINCE: Final = "ciphermq: stalled since"
-"""The time since which the relay has been waiting for a confirm. See `stalls`."""
+"""The name of the stored time since which the relay has been waiting for the broker to confirm a
+batch. See the module `stalls`.
+"""
 
 STALLED_UNTIL: Final = "ciphermq: stalled until"
-"""When `STALLED_SINCE` expires."""
+"""The name of the stored time after which the value of `STALLED_SINCE` no longer counts."""
 
 READER: Final = "ciphermq: reader "
-"""Followed by a reader's name and certificate, which don't fit into the stored number. See
-`reader_certificates`.
+"""The prefix of the names that record a receiver's certificate. The certificate's details don't fit
+into a number, so they are part of the name. See the module `reader_certificates`.
 """
 
 

@@ -20,8 +20,8 @@ from ciphermq.protocol.body import Body, encoded_size
 from ciphermq.protocol.message import OutgoingMessage
 
 LARGEST_ROW: Final = limits.COMMON_PLAINTEXT
-"""The largest plaintext of a row. Every broker accepts this size. A larger message could be refused
-later, and would then hold up the messages behind it.
+"""The largest size of a row's unencrypted content. Brokers of every release accept this size. A
+larger message could be refused later, and would then hold up the messages behind it.
 """
 
 
@@ -32,10 +32,10 @@ class Addition(NamedTuple):
     expires_ms: int
     due_ms: int
     receipts: Receipts | None
-    """The receipt settings, or None if the broker's confirm is enough to settle the messages."""
+    """The receipt settings, or None if the messages are done once the broker has confirmed them."""
     order_key: bytes | None = None
     holds_key: bool = False
-    """Whether a rejection of the message blocks the later messages of its key."""
+    """Whether later messages with the same ordering key must wait if this message is rejected."""
 
 
 class SendOptions(NamedTuple):
@@ -75,13 +75,14 @@ class SendOptions(NamedTuple):
         return Addition(routes, expires_ms, due, asked, key, holds_key)
 
     def _routes(self, *, receipts: bool) -> list[Route]:
-        """Return the routes for which a row must be stored."""
+        """Return the routes (destinations) of the messages. A row is stored for each route."""
         if self.topic is not None:
             return self._topic_routes(receipts=receipts)
         route = Route.of(
             self.to, queue=self.queue, exchange=self.exchange, routing_key=self.routing_key
         )
-        # With receipts, each inbox gets its own row, so that an absent receiver affects no other.
+        # With receipts, each receiver's inbox queue gets its own row, so that a receiver that is
+        # offline doesn't affect the others.
         apart = receipts and not (route.exchange or route.routing_key)
         return [Route(name) for name in route.to] if apart else [route]
 
@@ -110,6 +111,6 @@ class SendOptions(NamedTuple):
 
 
 def single_body(message: OutgoingMessage) -> Body:
-    """Return the plaintext of a row with one message, or raise `BatchTooLarge`."""
+    """Return the unencrypted content of a row with one message, or raise `BatchTooLarge`."""
     encoded_size(message, LARGEST_ROW)
     return Body.of([message])

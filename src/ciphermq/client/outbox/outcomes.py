@@ -38,7 +38,7 @@ _log = get_logger("client")
 
 _PRUNED_TOGETHER: Final = 10_000
 _CLOCKS_APART_MS: Final = 2 * limits.CLOCK_SKEW * 1000
-"""How far two clients' clocks can differ if the broker accepts both."""
+"""How far the clocks of two clients can differ, given that each is close enough to the broker's."""
 _MAY_BE_HANDLED: Final = "these messages were sent, and may have been handled"
 EXPIRED_AFTER_SENDING: Final = (
     f"{_MAY_BE_HANDLED}: their time to live ended without a valid receipt"
@@ -51,8 +51,8 @@ _HELD: Final = "it is held until a relay finds that the earlier messages of its 
 _CANCELLED: Final = "the application cancelled it"
 _CANCELLED_LATE: Final = f"{_CANCELLED} after it was sent, so the broker may still deliver it"
 LOCK: Final = "UPDATE ciphermq_outbox_relay SET token = token"
-"""Takes the relay's lock. Each of a relay's transactions updates the same row, so a transaction
-that runs this statement can't overlap with one of the relay's.
+"""A statement that takes the relay's lock. Each of a relay's transactions updates this same row, so
+a transaction that runs this statement can't overlap with one of the relay's.
 """
 
 
@@ -64,8 +64,8 @@ class FailedMessages(msgspec.Struct, frozen=True):
         exchange: Their exchange; empty for the default exchange.
         routing_key: Their routing key or queue; empty for inbox queues.
         count: The number of messages.
-        code: The `code` of the error, `cancelled`, or `reader-revoked` for messages that were sent
-            to their other readers.
+        code: The `code` of the error, or `cancelled`. It is `reader-revoked` if one of several
+            receivers was revoked, and the messages were sent only to the others.
         detail: The text of the error.
         at_ms: When they failed, in milliseconds since 1970.
         message_ids: Their ids. An Outbox with receipts always knows them; otherwise they may be
@@ -89,15 +89,17 @@ class MessageState(msgspec.Struct, frozen=True):
 
     Attributes:
         message_id: The message's id.
-        status: `waiting` to be sent, or `sent`, while a receipt is owed. Then `failed` if a
-            receipt never came, else `rejected` if a receiver has rejected it, else `done`.
-            `unknown`: its transaction is not committed, or its receipts are no longer kept.
-        attempts: How often it has been sent, while a receipt is owed.
+        status: While a receipt is missing, `waiting` (to be sent) or `sent`. After that, `failed`
+            if a receipt never came, else `rejected` if a receiver has rejected the message, else
+            `done`. It is `unknown` if the message's transaction is not committed, or its receipts
+            are no longer kept.
+        attempts: How often it has been sent, as long as a receipt is missing.
         owing: The clients and groups whose receipt is missing.
         receipts: The signed receipts that have come, for `verify_receipt`.
         code: Why it has failed, as in `FailedMessages`; otherwise empty.
-        detail: The text of that error. A message that was sent may have been handled all the same.
-            It also tells whether a message is held for its `key`.
+        detail: The text of that error. A failed message that was sent may nevertheless have been
+            handled. For a waiting message, the text says whether it waits for an earlier message
+            with its `key`.
     """
 
     message_id: str
@@ -109,7 +111,7 @@ class MessageState(msgspec.Struct, frozen=True):
     detail: str = ""
 
     def __repr__(self) -> str:
-        # A receipt takes kilobytes.
+        # Leave the receipts out, because each takes kilobytes.
         shown = (name for name in self.__struct_fields__ if name != "receipts")
         return f"MessageState({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
 
@@ -124,8 +126,7 @@ def no_message_for(to: str, receivers: Iterable[str]) -> UsageError:
 
 
 def numbers(values: Iterable[int]) -> str:
-    """Format numbers as a comma-separated list for an SQL statement, because SQLite has no
-    arrays."""
+    """Format numbers as a comma-separated list for SQL, because SQLite has no arrays."""
     return ", ".join(str(int(each)) for each in values)
 
 
@@ -139,17 +140,20 @@ def _bits(data: bytes) -> Bitmap:
 
 
 def routes_where(condition: str, *, or_none: str = "", oldest: str = "") -> Operation[list[Any]]:
-    """Return the routes with a waiting row that meets `condition`, ordered by their oldest rows.
+    """Return the routes (destinations) that have a waiting row which meets `condition`.
 
-    The query jumps from route to route in an index, so a backlog costs nothing. If the SQL
-    condition `or_none` holds, the list also contains None, which saves a poll a second statement.
-    If `oldest` is given, it replaces `condition` in the search for each route's oldest row. Both
-    `condition` and `oldest` must be the predicate of an index.
+    The route with the oldest row comes first.
+
+    The query jumps from route to route in an index, so its cost doesn't grow with the number of
+    rows. If the SQL condition `or_none` holds, the list also contains None. That lets a caller
+    check a second condition in the same statement. If `oldest` is given, it replaces `condition` in
+    the search for each route's oldest row. Both `condition` and `oldest` must be the predicate of
+    an index.
     """
     by_age = f"FROM ciphermq_outbox_waiting w WHERE {oldest or condition}"
     such = f"FROM ciphermq_outbox_waiting w WHERE {condition}"
-    # The ordering uses `>=`, because with `w.route = found.route` PostgreSQL may scan the primary
-    # key through other routes' backlogs.
+    # The ORDER BY uses `>=`, because with `w.route = found.route` PostgreSQL may choose the primary
+    # key, and scan all the waiting rows of other routes.
     rows = yield Sql(
         f"WITH RECURSIVE found (route) AS (SELECT (SELECT route {such} ORDER BY route LIMIT 1)"
         f" UNION ALL SELECT (SELECT w.route {such} AND w.route > found.route"
@@ -161,8 +165,10 @@ def routes_where(condition: str, *, or_none: str = "", oldest: str = "") -> Oper
 
 
 class _Remainders:
-    """Collects which messages remain in waiting rows and failed entries, to write them all at
-    once."""
+    """Collects changes to waiting rows and failed entries, and writes them all at once.
+
+    A row can hold several messages, and has a bitmap of those that still belong to it.
+    """
 
     def __init__(self) -> None:
         self._finished: list[int] = []
@@ -171,7 +177,10 @@ class _Remainders:
         self._failed: list[tuple[int, bytes, int]] = []
 
     def of_waiting(self, seq: int, count: int, bits: Bitmap, size: int) -> None:
-        """Note that only `bits` remain unsettled in a row whose stored bitmap has `size` bytes."""
+        """Note that only the messages in `bits` still wait in a row of `count` messages.
+
+        `size` is the length of the row's stored bitmap, in bytes.
+        """
         if bits:
             # Keep the bitmap's length, so that SQLite need not rewrite the row's body.
             settled = max(0, count - bits.bit_count())
@@ -236,8 +245,9 @@ def fail_where(condition: str, error: CipherMQError, now_ms: int) -> Operation[i
         now_ms,
         EXPIRED_AFTER_SENDING if isinstance(error, BatchExpired) else detail,
     )
-    # Only `BatchExpired` shows that the broker agrees with this clock. After any other error,
-    # retain expired payloads too, and leave their deletion to `sweep`.
+    # Expired payloads need not be kept for `retry`, but this machine's clock may be wrong. Only
+    # `BatchExpired` shows that the broker agrees with it. After any other error, keep expired
+    # payloads too, and leave their deletion to `failed_payloads.sweep`.
     yield from failed_payloads.retain(condition, now_ms if isinstance(error, BatchExpired) else 0)
     yield Sql(f"DELETE FROM ciphermq_outbox_waiting WHERE {condition}")
     return int(count)
@@ -287,7 +297,8 @@ def retry(
 ) -> Operation[int]:
     """Put failed messages back for sending, as `Outbox.retry` describes. Return their number.
 
-    With `routes`, only the copies on those routes are put back.
+    A message has a separate copy for each route (destination). With `routes`, only the copies on
+    those routes are put back.
     """
     yield Sql(LOCK)
     retryable, retried = (yield from failed_payloads.retryable(now_ms)), 0
@@ -316,16 +327,17 @@ def retry(
 def retry_rejected(
     asked: Iterable[tuple[bytes, Bitmap]], now_ms: int, routes: Container[int] | None = None
 ) -> Operation[int]:
-    """Send rejected messages again, each in its place in its key. Return their number.
+    """Resend rejected messages, each at its place in its ordering key. Return their number.
 
-    With `routes`, only the copies on those routes are sent again.
+    A message has a separate copy for each route (destination). With `routes`, only the copies on
+    those routes are resent.
     """
     yield Sql(LOCK)
     return (yield from rejected_messages.send_again(dict(asked), now_ms, routes))
 
 
 def receivers_by_route() -> Operation[dict[int, list[str]]]:
-    """Return the receivers of each route."""
+    """Return the names of each route's receivers, by the route's number."""
     rows = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
     return {route: names.split(",") for route, names in rows}
 
@@ -343,12 +355,14 @@ def cancel(
 ) -> Operation[CancelledMessages]:
     """Cancel messages, as `Outbox.cancel` describes. `asked` is a result of `by_row`.
 
-    With `routes`, only the copies on those routes are cancelled.
+    A message has a separate copy for each route (destination). With `routes`, only the copies on
+    those routes are cancelled.
     """
     by_route: Counter[int] = Counter()
     yield Sql(LOCK)
     retryable = yield from failed_payloads.retryable(now_ms)
-    # Include entries that can't be retried, because their alert fires until they are cancelled.
+    # Include failed entries that can't be retried, because the alert on failed messages keeps
+    # firing until they are cancelled.
     pending = f"(f.code NOT IN ('cancelled', 'batch-expired') OR {retryable})"
     rejections = yield from rejected_messages.find(list(asked))
     rejections = [each for each in rejections if routes is None or each.route in routes]
@@ -375,15 +389,18 @@ def cancel(
 
 
 _WAITING, _FAILED, _HOLD, _REJECTED = range(4)
-"""The places where `cancel` can find a message. Waiting rows and failed entries know whether the
-message was sent, so they are processed first.
+"""The kinds of row in which `cancel` can find a message. Waiting rows and failed entries show
+whether the message was sent, so they are processed first.
 """
 
 
 def _cancel_copies(
     base: bytes, wanted: Bitmap, rows: Rows, by_route: Counter[int], now_ms: int
 ) -> Operation[tuple[Bitmap, Bitmap]]:
-    """Cancel messages of one row id. Return bitmaps of those found and of those already sent."""
+    """Cancel the `wanted` messages of the row id `base`, in each of the `rows` that has them.
+
+    Returns two bitmaps: the messages that were found, and those of them that were already sent.
+    """
     found = found_sent = 0
     seen: defaultdict[int, Bitmap] = defaultdict(int)
     left = _Remainders()
@@ -435,12 +452,12 @@ def settle(
     keep: bool = False,
     own_routes: Collection[int] = (),
 ) -> Operation[int]:
-    """Settle the messages that a receipt names, and return their number.
+    """Record the messages that a receipt names as done or rejected, and return their number.
 
-    A message is settled only if the receipt's receiver owes a receipt for it. That includes
-    messages that have failed or were rejected in the meantime. With `keep`, their payloads are
-    kept. `own_routes` are the routes that lead to the receipt's receiver. If they are given, other
-    subscribers' waiting and failed rows are not read.
+    A message counts only if it was sent to the receipt's receiver and queue. That includes messages
+    that have failed or were rejected in the meantime. With `keep`, their payloads are kept for
+    `resend`. `own_routes` are the routes that lead to the receipt's receiver. If they are given,
+    the waiting and failed rows of a topic's other subscribers are not read.
     """
     said = receipt.said
     where = said.queue, said.receiver
@@ -493,8 +510,8 @@ def settle(
                 else:
                     yield from _owe_again(base, bits, where, now_ms)
             continue
-        # A rejected message can be sent again, but a cancelled one must not be. So a rejection
-        # replaces a cancellation only if `resend` has brought the message back since.
+        # A rejected message can be sent again, but a cancelled one must not be. So a rejection of a
+        # cancelled message is recorded only if `resend` has brought the message back since.
         rejectable = owed[base, number] if kind == "cancelled" else rejected
         bits = _bits(unsettled) & (rejected & rejectable | done)
         route = routes.get(number)
@@ -539,7 +556,7 @@ def _owed_messages(rows: Rows) -> defaultdict[key_order.Entry, Bitmap]:
 
 
 class _AnsweredRow(NamedTuple):
-    """A waiting row or a failed entry with messages that a receipt settles."""
+    """A waiting row or a failed entry, some of whose messages a receipt names."""
 
     kind: str
     seq: int
@@ -560,7 +577,7 @@ def _keep_rejected(
 ) -> Operation[None]:
     """Record the rejections among `answered`, and keep their payloads where that is required.
 
-    `are_kept` is whether the payloads of all these rows have been kept already.
+    `are_kept` says whether the payloads of all these rows have already been stored.
     """
     rows = [row for row in answered if row.is_rejected]
     if rows and not (are_kept or (yield from rejected_messages.is_of_service())):
@@ -586,9 +603,9 @@ def _named(receipt: VerifiedReceipt) -> dict[bytes, list[Bitmap]]:
 def _is_after_restore(receipt: VerifiedReceipt, rows: Rows) -> bool:
     """Return whether a receipt is certainly newer than the last `resend` to its receiver, if any.
 
-    An older receipt may have been in transit, or a broker may replay it. It can report an effect
-    that the receiver's restore has undone. So it settles nothing, and its messages are resent to
-    get a new receipt.
+    `resend` is called after a receiver's database was restored from a backup. An older receipt may
+    still be in transit, or a broker may replay it, and it can report work that the restore has
+    undone. So such a receipt is not believed, and its messages are resent to get a new receipt.
     """
     said, found = receipt.said, {row[0]: row[1] for row in rows}
     cut_off_ms = found.get(marks.RESENT + said.receiver)
@@ -599,10 +616,11 @@ def _is_after_restore(receipt: VerifiedReceipt, rows: Rows) -> bool:
 
 
 def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Operation[None]:
-    """Resend rejected messages whose later "done" receipt can't be trusted.
+    """Resend rejected messages that a receipt reports as done, if that receipt can't be trusted.
 
-    The redrive has used up their dead letters. So messages without a kept payload are recorded as
-    failed, because nothing else would show that they may be lost.
+    Such a receipt means that their dead letters were redriven, so the broker no longer has them.
+    Messages whose payloads were not kept can't be resent. They are recorded as failed, because
+    nothing else would show that they may be lost.
     """
     queue, receiver = where
     found = yield Sql("SELECT id, receivers, routing_key FROM ciphermq_outbox_route ORDER BY id")
@@ -640,7 +658,7 @@ def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Op
 def _replaceable(
     receipt_ids: list[bytes], where: Destination, routes: Mapping[int, Route]
 ) -> Operation[set[bytes]]:
-    """Return the ids of the stored receipts whose rejections a receipt from `where` may replace."""
+    """Return the ids of the stored rejection receipts that a "done" from `where` may overrule."""
     if not receipt_ids:
         return set()
     rows = yield Sql(
@@ -650,11 +668,12 @@ def _replaceable(
 
 
 def _may_replace(stored: bytes, where: Destination, routes: Mapping[int, Route]) -> bool:
-    """Return whether a receipt from `where` is for the same copy of a message as a stored receipt.
+    """Return whether a receipt from `where` and the `stored` one concern the same delivery.
 
-    One receiver's "done" must not hide another receiver's rejection. The message's route is no
-    longer known, so a different receiver counts only if it shares every route with the receiver
-    that rejected the message.
+    If a message went to several queues, one receiver's "done" must not hide another receiver's
+    rejection. But receivers that share a queue may answer for each other. The message's route is no
+    longer known, so a different receiver counts only if it is on every route of the receiver that
+    rejected the message.
     """
     try:
         said = parse_receipt(stored).record
@@ -717,7 +736,7 @@ def prune(before_ms: int) -> Operation[bool]:
     )
     until_ms = rows[0][0] + 1 if rows else before_ms
     tables = []
-    if (yield from kept_payloads.has_table()):  # even if `keep_payloads` is now off
+    if (yield from kept_payloads.has_table()):  # even if the setting `keep_payloads` is now off
         tables.append(kept_payloads.TABLE)
         if (yield from rejected_messages.has_tables()):
             tables.append(rejected_messages.TABLE)

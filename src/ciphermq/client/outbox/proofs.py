@@ -1,4 +1,4 @@
-"""Proofs of delivery: verifies a kept receipt, without a broker and without a private key."""
+"""Proofs of delivery: verifies a stored receipt offline, without a broker or a private key."""
 
 from __future__ import annotations
 
@@ -28,8 +28,9 @@ class DeliveryProof(msgspec.Struct, frozen=True):
         message_id: The message's id.
         sender: The client that sent it.
         receiver: The client or group that it was sealed for.
-        signer: The client that has signed the receipt. That is `receiver`, unless it is a group:
-            then only `signers` of `verify_receipt` shows that the signer was a member.
+        signer: The client that has signed the receipt. That is `receiver`, unless the receiver is a
+            group. In that case, the signer is known to be a member only if you have passed
+            `signers` to `verify_receipt`.
         queue: The queue that it was taken from.
         done: True if the receiver's Inbox has committed it, False if the receiver has rejected it.
         at_ms: When the receipt was signed, by the signer's clock, in milliseconds since 1970.
@@ -62,12 +63,12 @@ def verify_receipt(
         receipt: One of `MessageState.receipts`.
         message_id: The message's id.
         ca: A PEM file with the trusted CAs, such as an identity's `ca.crt`.
-        crl: A PEM file with their CRLs, such as an identity's `crl.pem`. Only a dedicated issuer
-            needs none.
-        signers: The clients of which one must have signed: the receiver, or the members of its
-            group. None accepts any client of the CA, even one that the message was not sent to.
-        dedicated_issuer: The CAs issue for this queue only, as the identity's setting of that name
-            says. Then each of their client certificates may sign.
+        crl: A PEM file with their CRLs, such as an identity's `crl.pem`. It is optional only with
+            `dedicated_issuer`.
+        signers: The clients that may have signed: the receiver, or the members of its group. None
+            accepts any client of the CA, even one that the message was not sent to.
+        dedicated_issuer: Whether the CAs issue certificates only for this message queue, as with
+            the identity's setting of that name. Then each of their client certificates may sign.
 
     Returns:
         What the receipt says. Check that its `sender` and `receiver` are those that you expect.
@@ -77,8 +78,8 @@ def verify_receipt(
             `signers`, or it doesn't name the message.
         IdentityError: A file can't be read, or `ca` has no CA's certificate.
         RevocationListStale: `crl` has no CRL of the signer's CA, or one of an unknown CA.
-        UsageError: `receipt` is not bytes, `message_id` is no message id, `signers` are not names
-            of clients, or `crl` is missing.
+        UsageError: `receipt` is not bytes, `message_id` is not a message id, `signers` are not
+            names of clients, or `crl` is missing.
     """
     if not isinstance(cast("object", receipt), bytes | bytearray | memoryview):
         raise UsageError(
@@ -86,7 +87,7 @@ def verify_receipt(
         )
     base_id, index = ids.parse_message_id(message_id)
     expected = None if signers is None else _clients(signers)
-    # The text "false" would count as true.
+    # Accept only a real bool, because the text "false" would count as true.
     if not isinstance(cast("object", dedicated_issuer), bool):
         raise UsageError(f"dedicated_issuer is True or False, not {dedicated_issuer!r}")
     if crl is None and not dedicated_issuer:

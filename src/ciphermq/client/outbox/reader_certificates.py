@@ -1,8 +1,9 @@
-"""Remembers the certificate of each reader's key that a relay has last sealed to.
+"""Remembers the certificate of each receiver (reader) that a relay has last encrypted for.
 
-Only readers that share a route with others are remembered. A CRL lists serial numbers, not names,
-and a revoked reader can't register its key record again at a broker that has lost it. In that case
-only this memory tells `revoked_readers` which reader the CRL means.
+Only readers that share messages with other readers are remembered. A CRL lists serial numbers, not
+names, and a revoked reader can't register its key record again at a broker that has lost it. In
+that case, only the stored certificate tells the module `revoked_readers` which reader the CRL has
+revoked.
 """
 
 from __future__ import annotations
@@ -24,15 +25,19 @@ _HAS_PREFIX: Final = "substr(source, 1, length($1::text)) = $1::text"
 
 
 class ReaderCertificate(NamedTuple):
-    """What a verified key record says of its signer."""
+    """The certificate with which a receiver has signed its key record."""
 
     serial: int
     key: bytes
-    """The record's version and certificate key, as in `revoked_readers.RevokedKey`."""
+    """The key record's version and the hash of the certificate's key, packed as in
+    `revoked_readers.RevokedKey`.
+    """
 
     def is_revoked(self, crls: Iterable[RevocationList]) -> bool:
-        """Return whether a CRL revokes the certificate. The reason "superseded" doesn't count,
-        because that reader has a newer certificate.
+        """Return whether a CRL revokes the certificate.
+
+        The reason "superseded" doesn't count, because it means that the receiver has a newer
+        certificate.
         """
         entries = (
             x509.load_der_x509_crl(each.der).get_revoked_certificate_by_serial_number(self.serial)
@@ -47,7 +52,7 @@ class ReaderCertificate(NamedTuple):
 
 
 def read() -> Operation[dict[str, ReaderCertificate]]:
-    """Return the stored certificate of each reader."""
+    """Return the stored certificate of each receiver, by name."""
     rows = yield Sql(f"SELECT source FROM ciphermq_outbox_source WHERE {_HAS_PREFIX}", marks.READER)
     found = {}
     for (name,) in rows:
@@ -58,7 +63,7 @@ def read() -> Operation[dict[str, ReaderCertificate]]:
 
 
 def store(certificates: Mapping[str, ReaderCertificate]) -> Operation[None]:
-    """Replace the stored certificates of these readers."""
+    """Replace the stored certificates of these receivers."""
     for reader, (serial, key) in certificates.items():
         prefix = f"{marks.READER}{reader} "
         yield Sql(f"DELETE FROM ciphermq_outbox_source WHERE {_HAS_PREFIX}", prefix)

@@ -1,8 +1,9 @@
-"""Rejected messages whose payloads an Outbox keeps, because a dead letter can be lost.
+"""Keeps the payloads of rejected messages in the Outbox, because a dead letter can be lost.
 
-A service's Outbox keeps all rejected messages. Any other Outbox keeps those that hold their keys,
-or all of them with `keep_payloads`. The payload is a row of `kept_payloads`, and the rejection is a
-row of `ciphermq_outbox_outcome`. Relays of 2.0.0b4 maintain both of those tables.
+A service's Outbox keeps all rejected messages. Any other Outbox keeps those that block their
+ordering keys (``on_reject="hold"``), or all of them with `keep_payloads`. The payload is a row of
+`kept_payloads`, and the rejection is a row of `ciphermq_outbox_outcome`. Relays of release 2.0.0b4
+already maintain both of those tables.
 
 `ciphermq_outbox_rejected` is only an index that finds these rows among a week's other rows. Each
 entry names a kept row and a receipt. The entry means nothing once the kept row is deleted, or the
@@ -39,7 +40,9 @@ FIND_WRITABLE_TABLES: Final = " INTERSECT ".join(
     failed_payloads.find_table(name, usable=True) + _MAY_WRITE
     for name in (TABLE, kept_payloads.TABLE, kept_payloads.KEY_TABLE)
 )
-"""`sqlite_tables` replaces these statements with SQLite's."""
+"""These queries check whether the tables can be used. They are for PostgreSQL, and `sqlite_tables`
+replaces them with SQLite's.
+"""
 
 NOT_MIGRATED: Final = (
     f"one of the tables {TABLE}, {kept_payloads.TABLE} and {kept_payloads.KEY_TABLE} is missing, "
@@ -54,9 +57,12 @@ REPLACE_BITS: Final = (
     " WHERE id = its_id AND receipt = its_receipt AND bits = its_bits AND done = 0"
     + and_among("id", "$2::bytea[]")
 )
-"""Replaces the bitmap of a rejection, in order to remove some of its messages."""
+"""Replaces the bitmap that says which messages a stored receipt has rejected, in order to remove
+some of them.
+"""
 
-# These are for subqueries, because for a join PostgreSQL may read a whole week's outcomes.
+# These fragments are used in subqueries, not joins, because for a join PostgreSQL may read a whole
+# week's outcomes.
 _ITS_OUTCOMES: Final = (
     "FROM ciphermq_outbox_outcome o WHERE o.id = e.id AND o.receipt = e.receipt AND o.done = 0"
     " AND length(o.bits) > 0"
@@ -65,7 +71,7 @@ _ITS_ROW: Final = f"FROM {kept_payloads.TABLE} k WHERE k.id = e.id AND k.route =
 
 
 class RejectedMessage(msgspec.Struct, frozen=True):
-    """One receiver's copy of a message, as ``ciphermq outbox rejected`` lists it."""
+    """A rejected message on one route, as ``ciphermq outbox rejected`` lists it."""
 
     message_id: str
     receivers: tuple[str, ...]
@@ -75,7 +81,7 @@ class RejectedMessage(msgspec.Struct, frozen=True):
 
 
 class Rejection(NamedTuple):
-    """Messages of one kept row that one receipt has rejected."""
+    """The messages that one receipt has rejected, among those in one stored payload row."""
 
     base: bytes
     route: int
@@ -92,14 +98,19 @@ class Rejection(NamedTuple):
 
 
 def has_tables() -> Operation[bool]:
-    """Return whether the tables can be written. This is not cached, so a migration needs no
-    restart.
+    """Return whether the tables for rejected messages exist, and this role may write them.
+
+    The result is not cached, so a migration takes effect without a restart.
     """
     return bool((yield Sql(FIND_WRITABLE_TABLES)))
 
 
 def can_read() -> Operation[bool]:
-    """Return whether the tables can be read. Default privileges may give a role only that right."""
+    """Return whether the tables for rejected messages exist, and this role may read them.
+
+    This is separate from `has_tables`, because PostgreSQL's default privileges may let a role read
+    a new table but not write it.
+    """
     return bool((yield Sql(FIND_READABLE_TABLE))) and (yield from kept_payloads.has_table())
 
 
@@ -125,7 +136,7 @@ def needs_migration() -> Operation[bool]:
 
 
 def enter(rows: Sequence[Entry], receipt: bytes, now_ms: int) -> Operation[None]:
-    """Note that a receipt has rejected messages of these kept rows."""
+    """Record that a receipt has rejected messages of these rows, whose payloads are stored."""
     insert = (
         f"INSERT INTO {TABLE} (id, route, receipt, rejected_ms, at_ms) SELECT *, its_ms"
         " FROM unnest($1::bytea[], $2::bigint[], $3::bytea[], $4::bigint[])"
@@ -135,7 +146,7 @@ def enter(rows: Sequence[Entry], receipt: bytes, now_ms: int) -> Operation[None]
 
 
 def release(bases: Sequence[bytes], *, keep: bool = False) -> Operation[None]:
-    """Delete the entries with these ids that have no rejected messages left.
+    """Delete the index entries with the ids `bases` that have no rejected messages left.
 
     Their payloads are deleted too, unless `keep` is set. A payload row with several messages always
     stays, because `resend` may need the other messages.
@@ -163,7 +174,10 @@ def release(bases: Sequence[bytes], *, keep: bool = False) -> Operation[None]:
 
 
 def holding(now_ms: int) -> Operation[dict[bytes, Bitmap]]:
-    """Return the rejected messages that hold their keys and can be resent, by row id."""
+    """Return the rejected messages that block their ordering keys and can be resent.
+
+    The result has a bitmap of messages for each row id.
+    """
     if not ((yield from has_tables()) and (yield from key_order.has_table())):
         return {}
     found = yield from _read(key_holds.has_hold("e"), now_ms=now_ms)
@@ -171,10 +185,10 @@ def holding(now_ms: int) -> Operation[dict[bytes, Bitmap]]:
 
 
 def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Operation[None]:
-    """Keep rejections that hold their keys from being pruned.
+    """Keep rejections from being deleted as old while they still block their ordering keys.
 
-    Each such rejection from before `before_ms` gets a new time, as do its receipt and its rows in
-    `tables`. No relay then deletes them for another `Receipts.keep`.
+    Each such rejection from before `before_ms` gets a new timestamp, as do its receipt and its rows
+    in `tables`. No relay then deletes them until the time `Receipts.keep` has passed again.
     """
     expired = in_range("at_ms", below="$1::bigint")
     rows = yield Sql(
@@ -189,7 +203,8 @@ def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Opera
             Sql(f"UPDATE ciphermq_outbox_outcome {renew} AND done = 0", bases),
             *(Sql(f"UPDATE {it} {renew} AND {key_holds.has_hold('r')}", bases) for it in tables),
         )
-        # The update has also renewed other receivers' rejections, so renew their receipts too.
+        # The update has also renewed the rejections of the same messages by other receivers, so
+        # renew all of their receipts too.
         receipts = yield Sql(
             "SELECT receipt FROM ciphermq_outbox_outcome WHERE id = ANY ($1::bytea[]) AND done = 0",
             bases,
@@ -254,7 +269,7 @@ def _read(condition: str, *values: object, now_ms: int = 0) -> Operation[list[Re
         if not (outcomes and first.kept_seq):
             continue
         parts: Rows = [(bits,)]
-        if outcomes > 1:  # the receipt has settled several parts of a resent row
+        if outcomes > 1:  # the row was resent in parts, and the receipt has an outcome for each
             parts = yield Sql(
                 "SELECT bits FROM ciphermq_outbox_outcome"
                 " WHERE id = $1::bytea AND receipt = $2::bytea AND done = 0",
@@ -279,8 +294,10 @@ def withdraw(rejections: Sequence[Rejection], asked: Mapping[bytes, Bitmap]) -> 
 def send_again(
     asked: Mapping[bytes, Bitmap], now_ms: int, routes: Container[int] | None = None
 ) -> Operation[int]:
-    """Put rejected messages back for sending, and return their number. The caller has the relay's
-    lock. With `routes`, only the copies on those routes are put back.
+    """Put rejected messages back for sending, and return their number.
+
+    The caller holds the relay's lock. With `routes`, only the messages' rows on those routes are
+    put back.
     """
     found = yield from find(list(asked), now_ms)
     found = [each for each in found if routes is None or each.route in routes]

@@ -7,13 +7,13 @@ just be long. As in TCP, a message is resent only on evidence, and only after it
   lost, and is resent. Workers finish out of order, so such a receipt counts only after a while.
 * No receipt has brought news for a while: the destination is silent. Then only its oldest row is
   resent, as a probe, whose receipt is the evidence for all other rows. If the probe uses up its
-  attempts, all messages that have waited as long fail with it. With keys, the other rows also serve
-  as probes, a few at a time. That is because the oldest message may be a dead letter, and the key
-  of a lost message sends no later message whose receipt would reveal the loss.
+  attempts, all messages that have waited as long fail with it. With ordering keys, the other rows
+  also serve as probes, a few at a time. That is because the oldest message may be a dead letter,
+  and a lost message blocks the later messages of its key, whose receipts would reveal the loss.
 * The broker has lost its data, which shows as a new store id. Then every sent message is lost.
 
-A receipt that settles nothing and reaches no later batch doesn't count as news. Otherwise a broker
-could replay an old receipt to keep a sender waiting forever.
+A receipt counts as news only if it is the first for some message, or reports a later batch than all
+receipts before it. Otherwise a broker could replay an old receipt to keep a sender waiting forever.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ RESEND_AFTER: Final = 60.0  # limit
 """How long an Outbox waits for a receipt before it may send a message again, by default."""
 
 RESEND_ATTEMPTS: Final = 30  # limit
-"""How often an Outbox sends a message at most, by default. That takes about 27 hours."""
+"""How many times an Outbox sends a message at most, by default. With the back-off, those attempts
+take about 27 hours.
+"""
 
 OUTBOX_MESSAGES: Final = 1_000_000  # limit
 """How many messages without a receipt an Outbox holds for one destination, by default."""
@@ -42,7 +44,9 @@ RECEIPTS_KEPT: Final = 7 * limits.DAY  # limit
 
 _DOUBLINGS: Final = 6
 _BACKLOG_READ: Final = 5.0
-"""The seconds that a newly connected relay gets to read the receipts that are waiting for it."""
+"""The seconds that a newly connected relay gets to read the receipts that are waiting for it,
+before it treats the lack of receipts as a sign of loss.
+"""
 
 Destination = tuple[str, str]
 """A queue, and the client or group that signs receipts for it."""
@@ -60,11 +64,11 @@ class Receipts:
     """The settings of an Outbox that keeps each message until its receiver returns a receipt.
 
     Args:
-        resend_after: How long to wait for a receipt at least. The wait doubles with each attempt,
-            up to 64 times this.
-        max_attempts: How often a message is sent at most. Then it is in `Outbox.failed`, until
-            `Outbox.retry` sends it again. None: never stop trying. If it is not given, it is 30,
-            except that a `Service` with `keep_payloads` never stops.
+        resend_after: The shortest wait for a receipt before a message is resent. The wait doubles
+            with each attempt, up to 64 times this.
+        max_attempts: How many times a message is sent at most, or None to never stop trying. After
+            the last attempt the message is in `Outbox.failed`, until `Outbox.retry` sends it again.
+            The default is 30, except that a `Service` with `keep_payloads` never stops.
         max_messages: How many messages for one destination may lack a receipt. Then `add` raises
             `OutboxFull`. A `key` without pending messages is refused only at twice that.
         keep: How long receipts are kept for `Outbox.state`.
@@ -126,7 +130,7 @@ def all_attempts_ms(policy: Receipts) -> int:
 
 
 def destinations(route: Route) -> list[Destination]:
-    """Return the destinations whose receipts settle a row of this route.
+    """Return the (queue, receiver) pairs whose receipts count for a row of this route.
 
     In a named queue, only one of the route's receivers gets each message.
     """
@@ -134,12 +138,14 @@ def destinations(route: Route) -> list[Destination]:
 
 
 class Evidence(NamedTuple):
-    """What a route's receipts show."""
+    """What the receipts so far show about whether a route's messages were lost."""
 
     reached_ms: int
-    """The receiver has answered later batches, so messages sent before this time were overtaken."""
+    """The receiver has answered batches that were sent as late as this. So a message that was sent
+    earlier and has no receipt was probably lost.
+    """
     silent: bool
-    """Whether no receipt has brought news for a while."""
+    """Whether the receiver has sent no useful receipt for a while."""
 
 
 @dataclass(slots=True)
@@ -148,11 +154,13 @@ class _Heard:
     newest_ms: int = 0
     reached_ms: int = 0
     recent: deque[tuple[float, int]] = field(default_factory=deque)
-    """Greater values of `reached_ms` that don't count yet, as (when it will count, value)."""
+    """Newer values of `reached_ms` that don't count yet, because workers finish out of order. Each
+    item is (when it will count, value).
+    """
 
 
 class ResendSchedule:
-    """What one relay has learnt from receipts. Each `now` is a time on a monotonic clock."""
+    """Tracks receipts to decide which messages are lost. Each `now` is a monotonic time."""
 
     def __init__(self, policy: Receipts, now: float) -> None:
         self._policy = policy
@@ -169,8 +177,7 @@ class ResendSchedule:
         self._listening_since = now
 
     def receipt(self, where: Destination, reached_ms: int, *, settles: bool, now: float) -> None:
-        """Note a genuine receipt. `settles` is whether it was the first receipt for some
-        message."""
+        """Note a verified receipt. `settles` says whether it was the first for some message."""
         heard = self._heard.setdefault(where, _Heard())
         if reached_ms > heard.newest_ms:
             heard.newest_ms = reached_ms
@@ -192,11 +199,10 @@ class ResendSchedule:
         )
 
     def accepts_loss(self, now: float) -> bool:
-        """Return whether to act now on a new store id, which means that the broker has lost its
-        data.
+        """Return whether to resend now, given that the broker reports that it has lost its data.
 
-        A hostile broker could show a new id at each connection, so these losses have the same
-        back-off as a message's attempts.
+        A hostile broker could report such a loss at each connection. So repeated losses are acted
+        on with the same back-off as a message's attempts.
         """
         since_ms = (now - self._loss_at) * 1000
         if self._losses and since_ms < backoff_ms(self._policy, self._losses):

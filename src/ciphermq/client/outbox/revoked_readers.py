@@ -1,9 +1,9 @@
-"""Leaves a revoked reader out of batches with several readers, so that the others need not wait.
+"""Leaves a revoked receiver (reader) out of shared batches, so that the others need not wait.
 
-Only a verified CRL can cause that. For any other problem with a key the route waits, because the
-broker could have invented the problem. A reader stays left out as long as its revoked key is the
-latest key that this identity trusts. That covers a new key that still lacks a person's
-confirmation, and a revoked record that the broker has lost.
+Only a verified CRL can cause that. For any other problem with a reader's key, the messages wait,
+because the broker could have invented the problem. A reader stays left out as long as its revoked
+key is the latest key that this identity trusts. So it stays left out if it has a new key that no
+person has confirmed yet, or if the broker has lost its revoked key record.
 
 The messages that a reader has missed are counted in one entry of `ciphermq_outbox_failed`, so that
 every release, and every alert on failed messages, shows them. The entry's `detail` begins with the
@@ -44,11 +44,14 @@ from ciphermq.protocol.cmq2 import frames
 # ruff: noqa: S608 - only constants are put into statements
 
 READER_RECHECK: Final = 1.0  # limit
-"""How often a relay asks for the key of a revoked reader that it leaves out, while it has messages
-for that reader."""
+"""While a relay has messages for a receiver that it leaves out as revoked, it asks the broker this
+often whether that receiver has a new key.
+"""
 
 CODE: Final = "reader-revoked"
-"""The `FailedMessages.code` of the messages that were sent without one of their readers."""
+"""The `FailedMessages.code` of messages that one of their receivers didn't get, because its
+certificate is revoked.
+"""
 
 _LEFT_OUT: Final = "is revoked, so these messages were sent only to their other readers"
 _RETURNED: Final = "has a new key now. These messages were sent only to their other readers"
@@ -56,24 +59,26 @@ _ENTRIES: Final = "FROM ciphermq_outbox_failed WHERE id IS NULL AND code = $1::t
 _ENTRY: Final = "id IS NULL AND code = $1::text AND detail = $2::text"
 
 RevokedKey = bytes
-"""The version of a revoked key record in eight bytes, and the SHA-256 of its certificate key."""
+"""Identifies a receiver's revoked key: the key record's version in eight bytes, followed by the
+SHA-256 of its certificate key.
+"""
 
 _log = get_logger("client")
 
 
 def reader_in(detail: str) -> str:
-    """Return the reader's name from the `detail` of a failed entry with `CODE`."""
+    """Return the revoked receiver's name from the `detail` of a failed entry with `CODE`."""
     return detail.partition(" ")[0]
 
 
 def read_left_out() -> Operation[dict[str, RevokedKey]]:
-    """Return the readers that are currently left out, each with its revoked key."""
+    """Return the receivers that are currently left out as revoked, each with its revoked key."""
     rows = yield Sql(f"SELECT detail, bits {_ENTRIES}", CODE)
     return {reader_in(detail): bytes(key) for detail, key in rows if detail.endswith(_LEFT_OUT)}
 
 
 def read_missed() -> Operation[dict[str, int]]:
-    """Return how many messages each reader has missed."""
+    """Return how many messages each receiver has missed because it was revoked."""
     rows = yield Sql(f"SELECT detail, count {_ENTRIES}", CODE)
     missed: Counter[str] = Counter()
     for detail, count in rows:
@@ -82,9 +87,9 @@ def read_missed() -> Operation[dict[str, int]]:
 
 
 def count_missed(missed: Mapping[str, tuple[int, RevokedKey, int]], at_ms: int) -> Operation[None]:
-    """Add missed messages to the readers' failed entries.
+    """Add to the counts of messages that revoked receivers have missed.
 
-    For each reader, `missed` has a route, the revoked key and the number of messages.
+    For each receiver, `missed` has one of its routes, its revoked key and the number of messages.
     """
     for reader, (route, key, count) in missed.items():
         values = CODE, f"{reader} {_LEFT_OUT}", count, at_ms, key
@@ -102,9 +107,9 @@ def count_missed(missed: Mapping[str, tuple[int, RevokedKey, int]], at_ms: int) 
 
 
 def _store(returned: Iterable[str], seen: Mapping[str, ReaderCertificate]) -> Operation[None]:
-    """Store the certificates `seen`, and record that the `returned` readers have new keys.
+    """Store the certificates `seen`, and record that the receivers in `returned` have new keys.
 
-    The failed entries of those readers stay until `forget_failed`.
+    The counts of the messages that those receivers have missed stay until `forget_failed`.
     """
     yield from reader_certificates.store(seen)
     for reader in returned:
@@ -115,7 +120,7 @@ def _store(returned: Iterable[str], seen: Mapping[str, ReaderCertificate]) -> Op
 
 
 class RevokedReaders:
-    """Chooses the readers' keys to which the active relay seals each batch."""
+    """Chooses the public keys that each batch is encrypted to, leaving out revoked receivers."""
 
     def __init__(
         self,
@@ -126,7 +131,7 @@ class RevokedReaders:
     ) -> None:
         """Start from the stored state. `left_out` is the result of `read_left_out`."""
         self._returned: set[str] = set()
-        """The readers that have got usable keys again since the relay's last commit."""
+        """The revoked receivers that have got usable keys again since the relay's last commit."""
         self._certificates = dict(certificates)
         self._unsaved: dict[str, ReaderCertificate] = {}
         self._context = context
@@ -137,13 +142,14 @@ class RevokedReaders:
         self._logged: set[str] = set()
 
     async def keys(self, route: Route) -> list[ReceiverKey]:
-        """Return the keys of a route's readers, except the readers that are left out.
+        """Return the public keys of a route's receivers, except those that are revoked.
 
-        Raises the same errors as `Sealer.keys`. If all readers are revoked, it raises too.
+        Raises the same errors as `Sealer.keys`. It also raises if all receivers are revoked.
         """
         keys = await self._choose(route)
-        # Certificates matter only for routes with several readers. But a route with one reader can
-        # reveal a newer record, which must replace that reader's stored certificate.
+        # We need to remember certificates only for routes with several receivers. But a route with
+        # one receiver can reveal a newer key record, which must replace that receiver's stored
+        # certificate.
         is_watched = len(route.to) > 1 or route.to[0] in self._certificates
         for name in route.to if is_watched else ():
             if isinstance(record := self._sealer.last_record(name), key_records.VerifiedRecord):
@@ -155,7 +161,7 @@ class RevokedReaders:
 
     @contextmanager
     def saving(self) -> Iterator[Operation[None]]:
-        """Yield the operation that stores what has changed. The block commits it."""
+        """Yield the database operation that stores the changes. The block must commit it."""
         yield _store(sorted(self._returned), self._unsaved.copy())
         self._returned.clear()
         self._unsaved.clear()
@@ -180,7 +186,7 @@ class RevokedReaders:
         return keys
 
     def missing(self, route: Route, keys: list[ReceiverKey]) -> dict[str, RevokedKey]:
-        """Return the route's readers that have no key in `keys`, each with its revoked key."""
+        """Return the route's receivers that have no key in `keys`, each with its revoked key."""
         present = {key.client for key in keys}
         return {name: self._left_out[name] for name in route.to if name not in present}
 
@@ -194,8 +200,9 @@ class RevokedReaders:
         except (KeyRecordError, Unavailable) as error:
             served = await self._revoked_key(name) if _may_be_revoked(error) else None
             revoked = [served, self._left_out.get(name)]
-            # Use the remembered key only if the broker's record is revoked or lost. Any other
-            # record may have a new key, and the route must wait for its confirmation.
+            # The certificate that we last used for this receiver may be revoked. That counts only
+            # if the broker's key record is revoked too, or is lost. Any other record may have a new
+            # key, and the messages must then wait until a person confirms that key.
             if (last := self._last_revoked(name)) and (served or await self._is_lost(name, error)):
                 revoked.append(last)
             key = await in_thread(_latest, self._context.identity, name, [*filter(None, revoked)])
@@ -211,20 +218,19 @@ class RevokedReaders:
         return False
 
     def _last_revoked(self, name: str) -> RevokedKey:
-        """Return the reader's last used key if the CRL revokes it, and otherwise empty bytes."""
+        """Return the key that we last used for this receiver if a CRL revokes it, or else b""."""
         last, crls = self._certificates.get(name), self._context.identity.verifier.revocation_lists
         return last.key if last is not None and last.is_revoked(crls) else b""
 
     async def _is_lost(self, name: str, error: KeyRecordError | Unavailable) -> bool:
-        """Whether `error` means that the broker has no record of this reader."""
+        """Return whether `error` means that the broker has no key record of this receiver."""
         if isinstance(error, Unavailable):
             with suppress(Unavailable):  # an outage says nothing about the record
                 return await self._record(name, retry=False) is None
         return isinstance(error, UnknownReceiver)
 
     async def _record(self, name: str, *, retry: bool = True) -> bytes | None:
-        """Fetch a reader's unverified record, or return None if the broker has none or has lost
-        it."""
+        """Fetch a receiver's key record, unverified. Return None if the broker has none."""
         context = self._context
         try:
             record: bytes = await context.request(
@@ -240,8 +246,7 @@ class RevokedReaders:
         return record
 
     async def _revoked_key(self, name: str) -> RevokedKey | None:
-        """Return the key in a reader's record if the record is genuine and revoked, or else
-        None."""
+        """Return the key in a receiver's key record if that is genuine and revoked, else None."""
         if ids.group_owner(name) is not None:
             # Never leave a group out. Its members are not revoked, and get the messages once the
             # group has been renewed.
@@ -253,8 +258,9 @@ class RevokedReaders:
 
 
 def _may_be_revoked(error: Exception) -> bool:
-    """Return whether `error` can come from a revoked key. An expired key may be revoked too,
-    because expiry is checked before the CRL.
+    """Return whether `error` can come from a revoked key.
+
+    An expired key may be revoked too, because expiry is checked before the CRL.
     """
     return isinstance(error, KeyRecordRevoked | KeyRecordExpired)
 
@@ -268,7 +274,9 @@ def _latest(identity: Identity, name: str, keys: list[RevokedKey]) -> RevokedKey
 
 
 def _is_latest(identity: Identity, name: str, key: RevokedKey) -> bool:
-    """Return whether this identity knows no later key, since a broker could replay an old
-    record."""
+    """Return whether `key` is the latest key of `name` that this identity has seen.
+
+    A broker could replay an old, revoked record to have the receiver left out.
+    """
     known, version = identity.trust.known(name), int.from_bytes(key[:8], "big")
     return known is None or (identity.trust.allows(known, key[8:]) and version >= known.version)

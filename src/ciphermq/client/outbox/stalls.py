@@ -1,8 +1,9 @@
-"""Reports a relay that has messages to send and gets no confirm.
+"""Reports a stall: a relay has messages to send, but the broker confirms none of them.
 
-Each route is timed separately, so that other routes' traffic doesn't hide a full queue. The relay
-logs a stall, and stores it for `Outbox.status`, which other processes call. The stored marks expire
-unless they are renewed, because the next relay may be an older release that never clears them.
+Each route (destination) is timed separately, so that other routes' traffic doesn't hide a full
+queue. The relay logs a stall, and stores it for `Outbox.status`, which other processes call. The
+stored stall expires unless it is renewed, because the next relay may be an older release that never
+clears it.
 """
 
 from __future__ import annotations
@@ -17,27 +18,30 @@ from ciphermq.client.database.operations import Operation
 from ciphermq.client.outbox import marks
 
 OUTBOX_STALL: Final = 30.0  # limit
-"""How long a relay waits for a confirm before it reports a stall. A broker's restart or a failover
-takes less."""
+"""How long a relay waits for the broker to confirm a batch before it reports a stall. A broker's
+restart or a failover takes less time than this.
+"""
 
 _CHECK_INTERVAL: Final = 2.0
 _RENEW_INTERVAL: Final = 20.0
 _VALID_MS: Final = 90_000
-"""How long a stored stall stays valid. It outlasts a round in which a request times out."""
+"""How long a stored report of a stall stays valid. It must last until the relay can renew it, even
+if a request times out in between.
+"""
 
 _log = get_logger("client")
 
 
 class StallWatch:
-    """Times the active relay's waits for confirms. Each `now` is a time on a monotonic clock."""
+    """Times how long each route waits for the broker's confirmation. `now` is a monotonic time."""
 
     def __init__(self, reason: Callable[[int | None], str]) -> None:
-        """`reason` explains why a route gets no confirm."""
+        """`reason` returns a text that explains why a route's batches are not confirmed."""
         self.check_at = -math.inf
         self._reason = reason
         self._since: dict[int | None, float] = {}
         self._renew_at: float | None = None
-        """When to renew the stored marks, or None if there is no stall."""
+        """When to renew the stored report of the stall, or None if there is no stall."""
 
     def confirmed(self, route: int) -> None:
         """Note that the broker has confirmed a batch of this route."""
@@ -46,8 +50,8 @@ class StallWatch:
     def check(self, waiting: Iterable[int | None], now: float) -> Operation[None] | None:
         """Log the start and the end of a stall, and return the operation to commit, or None.
 
-        `waiting` has the routes that need a confirm. It also has None if rows wait for a
-        connection.
+        `waiting` has the routes whose batches the broker has not confirmed. It also has None if
+        rows wait for a connection.
         """
         self.check_at = now + _CHECK_INTERVAL
         self._since = {route: self._since.get(route, now) for route in waiting}
@@ -77,10 +81,10 @@ def _store(seconds: float, at_ms: int) -> Operation[None]:
 
 
 def read_duration(sealed_ms: int | None, at_ms: int) -> Operation[float]:
-    """Return the value of `OutboxStatus.stalled_for`.
+    """Return for how many seconds the relay has been stalled, for `OutboxStatus.stalled_for`.
 
     `sealed_ms` is the time of the oldest unconfirmed batch. It reveals a stall even if the relay
-    has stored no marks.
+    has not reported one.
     """
     since_ms = sealed_ms or at_ms
     if ((yield from marks.read(marks.STALLED_UNTIL)) or 0) > at_ms:

@@ -19,19 +19,21 @@ class OutboxStatus(msgspec.Struct, frozen=True):
     """How many messages an Outbox has in each state.
 
     Attributes:
-        waiting: Messages that are not sent yet, or whose confirm the relay has not stored.
-        owed: Messages that were sealed for sending, and have no receipt yet.
+        waiting: Messages that are not sent yet, or for which the relay has not stored the broker's
+            confirmation.
+        owed: Messages that the relay has put into a batch, and that have no receipt yet.
         failed: Messages in `Outbox.failed`.
         failed_by_code: The failed messages for each `FailedMessages.code`.
         oldest_age: Seconds since the first waiting, held or owed message was added or, if it was
             delayed, became due. It is 0 if there is none.
-        left_out: For each reader that was left out because it was revoked, how many messages it has
-            missed. They count as failed.
-        held: Messages with a `key` that no relay has released yet. They don't count as waiting.
+        left_out: For each receiver that was left out because its certificate was revoked, how many
+            messages it has missed. They count as failed.
+        held: Messages with a `key` that no relay has released for sending yet, usually because an
+            earlier message with that key is pending. They don't count as waiting.
         oldest_held_age: Seconds since the first held message was added. It is 0 if there is none.
         rejected: Rejected messages whose payloads are kept, so that they can be sent again.
-        stalled_for: Seconds for which a destination's messages have got no confirm from the broker.
-            It is 0 until that has lasted for 30 seconds.
+        stalled_for: Seconds for which the broker has confirmed none of a destination's messages. It
+            is 0 until that has lasted for 30 seconds.
     """
 
     waiting: int
@@ -47,8 +49,11 @@ class OutboxStatus(msgspec.Struct, frozen=True):
 
 
 def read_status(now_ms: int, rejected: int | None = None) -> Operation[OutboxStatus]:
-    """Count the messages for `Outbox.status`. If `rejected` is given, use it instead of
-    counting."""
+    """Count the messages for `Outbox.status`.
+
+    If `rejected` is given, it is used as the number of rejected messages, which are then not
+    counted.
+    """
     ((unsealed, owed, held, first_held, sealed, sealed_ms),) = yield Sql(
         "SELECT sum(CASE WHEN again_ms = 0 THEN count - settled END)::bigint,"
         " sum(CASE WHEN again_ms > 0 THEN count - settled END)::bigint,"
@@ -62,8 +67,8 @@ def read_status(now_ms: int, rejected: int | None = None) -> Operation[OutboxSta
         "SELECT code, sum(count)::bigint FROM ciphermq_outbox_failed"
         f" WHERE {key_holds.IS_FAILURE} GROUP BY code"
     )
-    # Find the oldest message, whose id begins with its time. Skip ids from the future, so that a
-    # row from a clock that was ahead doesn't hide the rows behind it.
+    # Find the oldest message, whose id begins with its creation time. Skip ids from the future, so
+    # that a row from a clock that was ahead doesn't hide the rows behind it.
     first = yield Sql(
         "SELECT id, due_ms, CASE WHEN id IS NULL THEN body END FROM ciphermq_outbox_waiting"
         " WHERE due_ms <= $1::bigint AND (id IS NULL OR id < $2::bytea) ORDER BY seq LIMIT 1",
@@ -104,18 +109,20 @@ def _age(seq: int, now_ms: int) -> Operation[float]:
 
 
 class KeyBacklog(msgspec.Struct, frozen=True):
-    """The messages of one key that are held behind the key's first message."""
+    """The messages with one ordering key that wait behind that key's first message."""
 
     first_id: str
     held: int
     receivers: tuple[str, ...]
     first_status: str
-    """The status of these receivers' copy only, whereas `Outbox.state` covers all copies."""
+    """The first message's status for these receivers only, whereas `Outbox.state` covers all of its
+    receivers.
+    """
     queue: str
 
 
 def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
-    """Return up to `most` keys with held messages, beginning with the oldest first message."""
+    """Return up to `most` ordering keys that have messages waiting, the oldest first."""
     if not (yield from key_order.has_table()):
         return []
     rows = yield Sql(
@@ -133,7 +140,7 @@ def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
 
 
 def _read_copy(base: bytes, route: int) -> Operation[tuple[tuple[str, ...], str, str]]:
-    """Return the receivers, the status and the queue of a key's first message on one route."""
+    """Return the receivers, the status and the queue of the message `base` on one route."""
     copy = "c.id = $1::bytea AND c.route = $2::bigint"
     ((names, queue, attempts, receipts, failures, done),) = yield Sql(
         # Use `max`, because in PostgreSQL two concurrent transactions can both store a route.
@@ -153,15 +160,15 @@ def _read_copy(base: bytes, route: int) -> Operation[tuple[tuple[str, ...], str,
     elif failures:
         status = "failed"
     else:
-        # Only a hold remains. Its message was rejected, or it is done and a relay of 2.0.0b4 has
-        # not deleted the hold.
+        # Only the entry that blocks the ordering key (the hold) remains. So the message was
+        # rejected, or it is done and a relay of release 2.0.0b4 has not deleted that entry.
         status = "done" if done else "rejected"
     receivers = tuple((names or "").split(","))
     return receivers, status, queue or receivers[0]
 
 
 class RouteBacklog(msgspec.Struct, frozen=True):
-    """The messages of one route that are not confirmed yet, or that lack a receipt."""
+    """The messages for one destination that are not confirmed yet, or that lack a receipt."""
 
     receivers: tuple[str, ...]
     exchange: str
@@ -177,7 +184,8 @@ def read_backlogs() -> Operation[list[RouteBacklog]]:
         "SELECT DISTINCT oldest, receivers, exchange, routing_key, total, w.id, unsettled"
         " FROM (SELECT route, coalesce(min(seq), 0) AS oldest, sum(count)::bigint AS total"
         "  FROM (SELECT route, seq, count - settled AS count FROM ciphermq_outbox_waiting"
-        # Plaintext rows are deleted when they are sealed, so count their batches instead.
+        # Unencrypted rows are deleted when they are put into a batch, so count their batches
+        # instead.
         "   UNION ALL SELECT route, NULL, count FROM ciphermq_outbox_sealed WHERE kept = '') u"
         "  GROUP BY route) t"
         " JOIN ciphermq_outbox_route r ON r.id = t.route"

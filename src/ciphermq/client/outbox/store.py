@@ -1,6 +1,7 @@
 """An Outbox's tables, as the rest of the package uses them.
 
-The public Outboxes hold a store. `Service`, the relay and the commands use the store directly.
+Each public Outbox object wraps a store. `Service`, the relay and the command line use the store
+directly.
 """
 
 from __future__ import annotations
@@ -53,20 +54,21 @@ class RelayDatabase(Protocol):
     """
 
     place: str
-    """Names the database in messages."""
+    """The text that names the database in errors and log lines."""
     deposed: bool
-    """Whether the last failure was only that another relay may have taken over, or that the tables
-    may have been restored."""
+    """Whether the last error meant only that this relay must reload its state: another relay may
+    have taken over, or the tables may have been restored from a backup.
+    """
 
     @property
     def active(self) -> bool:
-        """Whether this relay may send. After a failure ends that, the relay reloads the tables."""
+        """Whether this relay may send. If an error ends that, the relay must reload its state."""
 
     def open(self) -> None:
         """Connect, and check the tables."""
 
     def acquire(self) -> bool:
-        """Become the active relay, unless another is."""
+        """Become the active relay unless another one is, and return whether that succeeded."""
 
     def listen(self, wake: Callable[[], None]) -> None:
         """Call `wake`, in any thread, when another process reports a commit. This doesn't block."""
@@ -88,13 +90,16 @@ class RelayDatabase(Protocol):
         """Do what is needed to stay the active relay. The relay calls this method often."""
 
     def may_be_restored(self) -> Operation[bool]:
-        """Return whether the tables may lack an earlier relay's commits. A relay asks in its first
-        write.
+        """Return whether the database may have been restored, and so lack earlier commits.
+
+        A relay asks this in its first write.
         """
 
     def check_route(self, number: int, route: Route) -> None:
-        """Raise an error and stop being the active relay if `number` now belongs to another
-        route."""
+        """Check that the route `number` still means `route`, which a restore can change.
+
+        If it doesn't, raise an error and stop being the active relay.
+        """
 
     def read(self, operation: Operation[T]) -> T:
         """Perform an operation that changes nothing."""
@@ -103,15 +108,17 @@ class RelayDatabase(Protocol):
         """Perform an operation in one transaction, if this is still the active relay."""
 
     def wipe_log(self) -> bool:
-        """Remove deleted rows from the database's log. Return False if that must be retried
-        later."""
+        """Remove deleted rows from the write-ahead log. Return False if that must be retried."""
 
     def close(self) -> None:
         """Let another relay take over, and disconnect."""
 
 
 def adding_key(identity: Identity | str | Path) -> AddingKey:
-    """Return the `AddingKey` for an Outbox's argument `identity`, which is opened at first use."""
+    """Return the provider of row encryption keys for an Outbox's argument `identity`.
+
+    The identity is loaded at first use.
+    """
     if isinstance(identity, Identity):
         return AddingKey(identity, check_or_renew)
     return AddingKey(lambda: load_identity(identity, None), check_or_renew)
@@ -138,12 +145,14 @@ class OutboxStore(ABC, Generic[Db]):
         self, keys: AddingKey | None, receipts: Receipts | None, now: Callable[[], float] | None
     ) -> None:
         self.keys = keys
-        """The data key for new rows, or None if the Outbox was opened without an identity."""
+        """Provides the key that encrypts new rows. It is None if the Outbox was opened without an
+        identity.
+        """
         self.receipts = receipts
         self._clock = now or clock.source.time
         self._capacity = OutboxCapacity()
         self._held_key = b""
-        """The id of the sealing key that was current at the last call of `hold_sealing_keys`."""
+        """The id of the identity's decryption key at the last call of `hold_sealing_keys`."""
         self._active_relays: dict[int, Callable[[], None]] = {}
         """The function that wakes this store's relay while it is active. It is stored by process
         id, so that a forked child doesn't call its parent's function.
@@ -170,8 +179,9 @@ class OutboxStore(ABC, Generic[Db]):
         """Perform an operation in one transaction."""
 
     def bulk_writer(self) -> Callable[[Operation[T]], T]:
-        """Return a `write` function for many successive transactions, which lets the application
-        write in between.
+        """Return a function like `write`, for running many transactions in a row.
+
+        The function lets the application write in between.
         """
         return self.write
 
@@ -179,14 +189,13 @@ class OutboxStore(ABC, Generic[Db]):
 
     @abstractmethod
     def relay_database(self, *, standby: bool) -> RelayDatabase:
-        """Return an unopened connection for a relay. With `standby`, the relay waits while another
-        is active.
+        """Return an unopened connection for a relay.
+
+        With `standby`, the relay waits while another one is active.
         """
 
     def set_active_relay(self, wake: Callable[[], None] | None) -> None:
-        """Set the function that wakes this store's relay, or None if that relay is no longer
-        active.
-        """
+        """Set the function that wakes this store's relay, or None if it is no longer active."""
         self._active_relays = {} if wake is None else {os.getpid(): wake}
 
     def wake_relay(self) -> None:
@@ -267,8 +276,9 @@ class OutboxStore(ABC, Generic[Db]):
         return added
 
     def _hold_keys(self) -> Operation[None]:
-        """Keep key rotation from deleting the rows' sealing key. This queries only once for each
-        key.
+        """Keep key rotation from deleting the identity's key that new rows depend on.
+
+        This queries the database only once for each such key.
         """
         if self.keys is not None:
             identity = self.keys.identity
@@ -282,10 +292,10 @@ class OutboxStore(ABC, Generic[Db]):
 
     @abstractmethod
     def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
-        """Return the route's number.
+        """Return the number that identifies `route`, a destination, in the tables.
 
-        This method or `_insert` must store the route and the data key if they are missing. Neither
-        may cache that they are stored, because the transaction may be rolled back.
+        This method or `_insert` must store the route and the encryption `key` if they are missing.
+        Neither may cache that they are stored, because the transaction may be rolled back.
         """
 
     @abstractmethod
@@ -294,4 +304,4 @@ class OutboxStore(ABC, Generic[Db]):
 
     @abstractmethod
     def _require_order_table(self) -> Operation[None]:
-        """Make sure that the table of `key_order` exists: create it, or raise `StoreError`."""
+        """Make sure that the table for ordering keys exists: create it, or raise `StoreError`."""

@@ -1,1 +1,1 @@
-"""Order by key: which of an Outbox's messages must wait for an earlier message of their key."""
+"""Ordering keys: decides which messages must wait for an earlier message with the same key."""

@@ -1,10 +1,12 @@
-"""Implements ``on_reject="hold"``: a message blocks its key until it is done or cancelled.
+"""Implements ``on_reject="hold"``: a rejected message keeps its ordering key blocked.
 
-Such a message is added together with a hold. A hold is an entry of `ciphermq_outbox_failed` that
-has the message's id and route, and a message count of 0. Every release that supports keys treats a
-message with a failed entry as pending, and no receipt matches an entry without messages. So even a
-relay of 2.0.0b4, which doesn't know holds, keeps the key blocked. However, that relay doesn't
-delete the hold when the message is done. `find_ended` finds such holds later.
+Later messages with that key wait until the rejected one is done or cancelled.
+
+Such a message is added together with a *hold*. A hold is an entry of `ciphermq_outbox_failed` that
+has the message's id and route, and a message count of 0. Every release that supports ordering keys
+treats a message with an entry in that table as pending, and no receipt names an entry that has no
+messages. So even a relay of 2.0.0b4, which doesn't know holds, keeps the key blocked. However, that
+relay doesn't delete the hold when the message is done. `find_ended` finds such holds later.
 """
 
 from __future__ import annotations
@@ -31,18 +33,22 @@ OnReject = Literal["continue", "hold"]
 CODE: Final = "holds-key"
 IS_HOLD: Final = f"code = '{CODE}'"
 IS_FAILURE: Final = f"code <> '{CODE}'"
-"""The SQL condition for the entries of the failed table that are real failures, not holds."""
+"""The SQL condition for the real failures in `ciphermq_outbox_failed`. That table also has entries
+that only block an ordering key (holds).
+"""
 
 _FAILED: Final = "ciphermq_outbox_failed"
 _INSERT: Final = (
     f"INSERT INTO {_FAILED} (count, code, detail, at_ms, id, route) SELECT 0, '{CODE}', '', 0,"
 )
 _HAD_HOLD: Final = 2
-"""The value of `receipts` in a kept row whose message gets its hold back when it is resent."""
+"""A payload that is kept for resending has this value in its column `receipts` if its message was
+added with ``on_reject="hold"``. The message then gets a new hold when it is resent.
+"""
 
 
 def checked(on_reject: object, key: object) -> bool:
-    """Validate `on_reject`, and return whether the message gets a hold."""
+    """Validate `on_reject`, and return whether a rejection must block the message's `key`."""
     if on_reject not in ("continue", "hold"):
         raise arguments.wrong("on_reject", "'continue' or 'hold'", on_reject, quote=True)
     if on_reject == "hold" and key is None:
@@ -57,23 +63,27 @@ def _count(table: str, row: str, condition: str = "1 = 1") -> str:
 
 
 def has_hold(row: str) -> str:
-    """Return the SQL condition that the message in the row with the alias `row` has a hold."""
+    """Return the SQL condition that a message blocks its ordering key if it is rejected.
+
+    `row` is the SQL alias of the message's row.
+    """
     return f"{_count(_FAILED, row, IS_HOLD)} > 0"
 
 
 def add(entry: Entry) -> Operation[None]:
-    """Store the hold of a row that was just added."""
+    """Store the entry (hold) that blocks a new message's ordering key until the message is done."""
     yield Sql(f"{_INSERT} $1::bytea, $2::bigint", *entry)
 
 
 def deleting(seqs: Sequence[int]) -> Sql | None:
-    """Return the statement that deletes these holds, for use with `together`."""
+    """Return the statement that deletes the holds with these `seq` values, for `together`."""
     return for_any(f"DELETE FROM {_FAILED} WHERE seq = ANY ($1::bigint[])", seqs)
 
 
 def delete_with_failures(condition: str, *values: object) -> Operation[None]:
-    """Delete the holds of the failed entries ``f`` that match `condition`, before those entries are
-    forgotten.
+    """Delete the holds of the failed messages that match `condition`.
+
+    `condition` refers to the failed table as ``f``. Call this before those entries are deleted.
     """
     yield Sql(
         f"DELETE FROM {_FAILED} WHERE {IS_HOLD} AND (id, route) IN"
@@ -83,10 +93,11 @@ def delete_with_failures(condition: str, *values: object) -> Operation[None]:
 
 
 def note_in_kept(bases: Sequence[bytes], routes: Iterable[int] = ()) -> Operation[None]:
-    """Record in the kept rows with these ids that they had holds, before the holds are deleted.
+    """Note in the kept payloads with the ids `bases` that they had ``on_reject="hold"``.
 
-    Each subscriber has a kept row with the message's id. With `routes`, only the rows of those
-    routes are written.
+    Call this before their holds are deleted, so that `restore` can recreate them. Each subscriber
+    of a topic has its own kept payload with the message's id. With `routes`, only the payloads on
+    those routes are updated.
     """
     note = f"UPDATE {kept_payloads.TABLE} SET receipts = {_HAD_HOLD} WHERE id = ANY ($1::bytea[])"
     listed = ", ".join(f"{route:d}" for route in routes)
@@ -95,7 +106,10 @@ def note_in_kept(bases: Sequence[bytes], routes: Iterable[int] = ()) -> Operatio
 
 
 def restore(kept: Mapping[int, bytes]) -> Operation[None]:
-    """Recreate the holds of kept rows that are being resent. `kept` maps each `seq` to its id."""
+    """Recreate the holds of resent messages that were added with ``on_reject="hold"``.
+
+    `kept` maps the `seq` of each kept payload to its row's id.
+    """
     insert = (
         f"{_INSERT} id, route FROM {kept_payloads.TABLE} k WHERE seq = ANY ($1::bigint[])"
         f" AND receipts = {_HAD_HOLD} AND NOT {has_hold('k')}"
@@ -104,10 +118,13 @@ def restore(kept: Mapping[int, bytes]) -> Operation[None]:
 
 
 def find_ended(after: int) -> Operation[tuple[list[int], int]]:
-    """Find holds that an earlier release has left behind, in one page of entries after `after`.
+    """Find holds that still block an ordering key although their messages have ended.
 
-    Returns the `seq` of each hold whose message has ended, and the `seq` at which to continue, or 0
-    after the last page.
+    A relay of an earlier release leaves such holds behind. One call reads one page of the failed
+    table, beginning after the `seq` `after`.
+
+    Returns the `seq` of each such hold, and the `seq` at which to continue, or 0 after the last
+    page.
     """
     rows = yield Sql(
         f"SELECT seq, {IS_ALONE} FROM {_FAILED} f WHERE seq > $1::bigint"
@@ -119,7 +136,7 @@ def find_ended(after: int) -> Operation[tuple[list[int], int]]:
 
 
 def release_ended(seqs: Sequence[int]) -> Operation[None]:
-    """Delete the holds that `find_ended` has found, and unblock their keys.
+    """Delete the leftover holds that `find_ended` has found, and unblock their ordering keys.
 
     A hold stays if its message has been put back for sending in the meantime.
     """
@@ -133,11 +150,13 @@ def release_ended(seqs: Sequence[int]) -> Operation[None]:
 _FAILURES: Final = _count(_FAILED, "f", f"{IS_FAILURE} AND code <> 'cancelled'")
 _CANCELLATIONS: Final = _count(_FAILED, "f", "code = 'cancelled' AND x.seq > f.seq")
 IS_ALONE: Final = f"{IS_HOLD} AND {_count('ciphermq_outbox_waiting', 'f')} = 0 AND {_FAILURES} = 0"
-"""The SQL condition that ``f`` is a hold whose message is neither waiting nor failed."""
+"""The SQL condition that the entry ``f`` only blocks an ordering key (it is a hold), and that its
+message is neither waiting to be sent nor failed.
+"""
 
 
 def _ended(seqs: Sequence[int]) -> Operation[dict[int, bytes]]:
-    """Select the holds whose messages are done or cancelled, and return their ids by `seq`."""
+    """Return the holds among `seqs` whose messages are done or cancelled, as ids by `seq`."""
     if not seqs:
         return {}
     holds = yield Sql(
@@ -158,7 +177,10 @@ def _ended(seqs: Sequence[int]) -> Operation[dict[int, bytes]]:
 
 
 def _outcomes(bases: list[bytes]) -> Operation[set[tuple[bytes, str, str, int]]]:
-    """Return the stored outcomes of these ids, each as (id, queue, receiver, 1 if done else 0)."""
+    """Return what the stored receipts say about the rows with the ids `bases`.
+
+    Each result is (id, queue, receiver, 1 for "done" or 0 for "rejected").
+    """
     found: set[tuple[bytes, str, str, int]] = set()
     if bases:
         rows = yield Sql(

@@ -1,10 +1,10 @@
-"""Order by key: a key's next message leaves the Outbox only when the previous one has ended.
+"""Ordering keys: a message is sent only when the previous one with the same key has ended.
 
-A message with a key is added as a held row of `ciphermq_outbox_waiting`. No relay sends a held row,
-and even a relay of an earlier release keeps the row's data key. The message also has an entry in
-`ciphermq_outbox_order`::
+A message with a key is added to `ciphermq_outbox_waiting` as a *held* row, which no relay sends
+until it is released. Even a relay of an earlier release keeps the key that encrypts such a row. The
+message also has an entry in `ciphermq_outbox_order`::
 
-    digest   stands for its queue and its key
+    digest   a hash of its queue and its key
     state    0: new. `place` is its row's `seq`
              1: open. `place` is its position among all entries, which a relay has given it
              2: ended. It stays as long as its payload is kept, for `Outbox.resend`
@@ -15,8 +15,8 @@ order: a transaction can commit a low `seq` after a higher `seq` of the same key
 
 An entry doesn't reliably show whether its message has ended, because a process of an earlier
 release can end a message without knowing this table. A message is pending while it has a waiting
-row, or a failed entry that is not cancelled. A key's head is its first open entry that is pending,
-and only a head is released for sending.
+row, or a failed entry that is not cancelled. A key's *head* is its first open entry whose message
+is pending. Only a head is released for sending.
 """
 
 from __future__ import annotations
@@ -54,7 +54,9 @@ TABLE: Final = "ciphermq_outbox_order"
 
 FIND_TABLE: Final = failed_payloads.find_table(TABLE)
 FIND_USABLE_TABLE: Final = failed_payloads.find_table(TABLE, usable=True)
-"""`sqlite_tables` replaces these statements with SQLite's."""
+"""These queries check whether the table exists. They are for PostgreSQL, and `sqlite_tables`
+replaces them with SQLite's.
+"""
 
 NOT_MIGRATED: Final = (
     f"`key` needs the table {TABLE}, which is missing or on which this role has no rights: call "
@@ -63,28 +65,32 @@ NOT_MIGRATED: Final = (
 )
 
 HELD: Final = 2
-"""The value of `receipts` in a held row, whose `again_ms` is `-HELD`. These values keep the row out
-of all the indexes in which a relay looks for work.
+"""The value of the column `receipts` in a row that must wait for an earlier message with the same
+ordering key. The row's `again_ms` is `-HELD`. These values keep the row out of all the indexes in
+which a relay looks for work.
 """
 
 STAGED: Final = 3
-"""The value of `receipts` in a held row while `resend` may have more rows of its key to put back.
+"""The value of the column `receipts` in a row that `resend` has put back, while `resend` may have
+more rows with the same ordering key to put back.
 
-Every release that supports keys treats a staged row as pending and doesn't release it, so the key
-stays blocked even if `resend` is killed. Only a newly inserted row is staged, because a relay that
-has already read a row only checks whether the row has become `HELD` since.
+Every release that supports ordering keys treats such a *staged* row as pending and doesn't send it,
+so the key stays blocked even if `resend` is killed. Only newly inserted rows are staged. A relay
+may already have read an existing row, and then checks only whether that row has become `HELD`
+since.
 """
 
 _NEW: Final = in_index("state = 0")
 _OPEN: Final = in_index("state = 1")
-"""The conditions for new and for open entries. Both carry an index hint, because PostgreSQL could
-otherwise read the whole index by route, which also covers these states.
+"""The SQL conditions for the entries that a relay has not seen yet (new), and for those that it has
+given a position (open). Both carry an index hint, because PostgreSQL could otherwise read the whole
+index by route, which also covers these states.
 """
 
 HAS_NEW: Final = f"(SELECT place FROM {TABLE} WHERE {_NEW} ORDER BY place LIMIT 1) IS NOT NULL"
 
 PAGE: Final = 512
-"""How many entries one statement handles."""
+"""How many entries of the order table one statement handles."""
 
 _WAITING: Final = "ciphermq_outbox_waiting"
 _LISTED: Final = (
@@ -98,7 +104,11 @@ def _rows_of(entry: str, table: str) -> str:
 
 
 def is_pending(entry: str) -> str:
-    """Return the SQL condition that the message of the entry with this alias has not ended."""
+    """Return the SQL condition that a message has not ended.
+
+    That is so while it has a waiting row, or a failed entry that is not cancelled. `entry` is the
+    SQL alias of the message's entry in the order table.
+    """
     # Count instead of using EXISTS, for which PostgreSQL may read a whole table into a hash.
     return (
         f"((SELECT count(*) {_rows_of(entry, _WAITING)}) > 0 OR (SELECT count(*)"
@@ -107,7 +117,10 @@ def is_pending(entry: str) -> str:
 
 
 def of_head(value: str) -> str:
-    """Return a subquery that selects `value` from ``h``, the head of the key of entry ``o``."""
+    """Return a subquery that selects `value` from the first pending entry of an ordering key.
+
+    `value` refers to that entry as ``h``. The key is the one of the outer query's entry ``o``.
+    """
     return (
         f"(SELECT {value} FROM {TABLE} h WHERE h.digest = o.digest AND {_OPEN}"
         f" AND {is_pending('h')} ORDER BY h.place LIMIT 1)"
@@ -120,7 +133,7 @@ _KEPT_ROWS: Final = f"(SELECT count(*) {_rows_of('o', kept_payloads.TABLE)})"
 
 
 def has_table() -> Operation[bool]:
-    """Return whether the order table exists and this role may read it."""
+    """Return whether the table for ordering keys exists, and this database role may read it."""
     return bool((yield Sql(FIND_USABLE_TABLE)))
 
 
@@ -128,8 +141,10 @@ def has_table() -> Operation[bool]:
 
 
 def checked(key: object, *, exchange: str, receipts: bool, expires: bool) -> bytes:
-    """Return the key as bytes. Raises `UsageError` if the message's options rule out order by
-    key."""
+    """Return an ordering key as bytes.
+
+    Raises `UsageError` if the key's type is wrong, or the message's other options rule out a key.
+    """
     if exchange:
         raise UsageError(
             "`key` needs a receipt for each message, and nobody owes one through an `exchange`: "
@@ -142,7 +157,8 @@ def checked(key: object, *, exchange: str, receipts: bool, expires: bool) -> byt
             "a message with a `key` can't have a `ttl`: an expired message may still be in a "
             "handler, so its key could not go on. Put the deadline into the payload instead"
         )
-    # One program may pass an id as a number or a UUID, and another as text. Both must give one key.
+    # One program may pass an id as a number or a UUID, and another as text. Both forms must give
+    # the same ordering key.
     if isinstance(key, int | UUID) and not isinstance(key, bool):
         key = str(key if isinstance(key, UUID) else int(key))
     if isinstance(key, str):
@@ -153,13 +169,14 @@ def checked(key: object, *, exchange: str, receipts: bool, expires: bool) -> byt
 
 
 def _digest(route: Route, key: bytes) -> bytes:
-    # Several routes can lead to one queue, so the digest covers the queue instead of the route.
+    # Order is kept for each queue, and several routes can lead to one queue. So the digest covers
+    # the queue's name instead of the route.
     names = f"CipherMQ/2 order key\0{route.routing_key or route.to[0]}\0"
     return hashlib.sha256(names.encode() + key).digest()[:16]
 
 
 def enter(entry: Entry, seq: int, route: Route, key: bytes) -> Operation[None]:
-    """Store the entry of a held row that was just added."""
+    """Add a new message with the ordering key `key` to the order table. `seq` is its row's."""
     yield Sql(
         f"INSERT INTO {TABLE} (id, route, digest, place, state)"
         " VALUES ($1::bytea, $2::bigint, $3::bytea, $4::bigint, 0)",
@@ -168,7 +185,7 @@ def enter(entry: Entry, seq: int, route: Route, key: bytes) -> Operation[None]:
 
 
 def count(route: int, least_id: bytes = b"") -> Operation[int]:
-    """Count a route's messages that have a key and have not ended, from the id `least_id` on."""
+    """Count a route's pending messages that have an ordering key, from the id `least_id` on."""
     counting = f"SELECT count(*) FROM {TABLE} WHERE route = $1::bigint AND {in_index('state < 2')}"
     if least_id:
         rows = yield Sql(f"{counting} AND id >= $2::bytea", route, least_id)
@@ -178,10 +195,10 @@ def count(route: int, least_id: bytes = b"") -> Operation[int]:
 
 
 def last_pending(route: Route, key: bytes) -> Operation[bytes | None]:
-    """Return the id of a key's last message that has not ended, or None if there is none.
+    """Return the id of the last pending message with this ordering key, or None.
 
-    New entries have no index by key, so only the latest `PAGE` of them are searched. More new
-    entries than that exist only while no relay keeps up.
+    Entries that no relay has seen yet have no index by key, so only the latest `PAGE` of them are
+    searched. There are more of them only while no relay keeps up.
     """
     ((new, opened),) = yield Sql(
         f"SELECT (SELECT id FROM (SELECT id, digest FROM {TABLE} WHERE {_NEW}"
@@ -197,15 +214,15 @@ def last_pending(route: Route, key: bytes) -> Operation[bytes | None]:
 
 
 def has_new() -> Operation[bool]:
-    """Return whether there are new entries for `admit` to open."""
+    """Return whether the order table has entries that `admit` has not processed yet."""
     return (yield from has_table()) and bool((yield Sql(f"SELECT 1 WHERE {HAS_NEW}")))
 
 
 def admit(*, keeps: bool) -> Operation[bool]:
-    """Open the oldest new entries, and release each one that is the head of its key.
+    """Give the oldest new entries their positions, and release each key's first message.
 
-    Returns whether more new entries may remain. `keeps` is whether the table of kept payloads can
-    be used.
+    Returns whether more new entries may remain. `keeps` says whether the table of payloads that are
+    kept for resending can be used.
     """
     entries = (
         "SELECT id, route, digest,"
@@ -229,10 +246,13 @@ def admit(*, keeps: bool) -> Operation[bool]:
 
 
 def advance(bases: Sequence[bytes], *, keeps: bool, routes: Iterable[int] = ()) -> Operation[None]:
-    """Close the entries with these ids whose messages have ended, and release their keys' heads.
+    """Let the ordering keys of the messages `bases` move on, if those messages have ended.
 
-    Each subscriber of a topic has an entry with the message's id, and its own head. With `routes`,
-    only the entries of those routes are read.
+    The entries of ended messages are closed, and each key's first pending message is released for
+    sending.
+
+    Each subscriber of a topic has its own entry with the message's id, and its own order. With
+    `routes`, only the entries of those routes are read.
     """
     listed = ", ".join(f"{route:d}" for route in routes)
     of_routes = f" AND route IN ({listed})" if listed else ""
@@ -259,17 +279,20 @@ def advance(bases: Sequence[bytes], *, keeps: bool, routes: Iterable[int] = ()) 
 
 
 def routes_of_held(seqs: list[int]) -> Operation[set[int]]:
-    """Return the routes of the held rows among `seqs`."""
+    """Return the routes of the rows among `seqs` that wait for an earlier message of their key."""
     those = f"seq = ANY ($1::bigint[]) AND receipts = {HELD}"
     return {row[0] for row in (yield Sql(f"SELECT route FROM {_WAITING} WHERE {those}", seqs))}
 
 
 def ended_unnoticed(after: bytes) -> Operation[tuple[list[bytes], bytes]]:
-    """Find open entries whose messages have ended, in one page of entries after the digest `after`.
+    """Find ordering keys that are still blocked by messages that have already ended.
 
-    Returns their ids, and the digest at which to continue, or empty bytes after the last page. The
-    next page skips the remaining entries of that digest's key. That is harmless, because only a
-    key's first entries can block it.
+    A process of an earlier release can end a message without updating the order table. One call
+    reads one page of entries, beginning after the key digest `after`.
+
+    Returns the ids of those messages, and the digest at which to continue, or empty bytes after the
+    last page. The next page skips the remaining entries of that digest's key. That is harmless,
+    because only a key's first entries can block it.
     """
     entries = f"SELECT digest, place, id, route FROM {TABLE} WHERE {_OPEN} AND digest > $1::bytea"
     page = first_rows(entries, "digest, place", PAGE)
@@ -285,7 +308,10 @@ def ended_unnoticed(after: bytes) -> Operation[tuple[list[bytes], bytes]]:
 
 
 def digests(bases: Iterable[bytes]) -> Operation[dict[Entry, bytes]]:
-    """Return the digests of the entries with these ids. If no id has a key, no statement runs."""
+    """Return the hash of the ordering key of each entry with one of the ids `bases`.
+
+    An id shows whether its message has a key, so no statement runs if none has one.
+    """
     found: dict[Entry, bytes] = {}
     if (keyed := list(filter(ids.is_keyed, bases))) and (yield from has_table()):
         for some in pages(keyed):
@@ -297,15 +323,16 @@ def digests(bases: Iterable[bytes]) -> Operation[dict[Entry, bytes]]:
 
 
 def check_rights(bases: Iterable[bytes]) -> Operation[None]:
-    """Raise `StoreError` if one of these messages has a key and this role can't use the order
-    table, because resending would then break the order.
+    """Raise `StoreError` if a message has an ordering key, but this role can't use the order table.
+
+    Resending the message would then break its key's order.
     """
     if any(map(ids.is_keyed, bases)) and (yield Sql(FIND_TABLE)) and not (yield from has_table()):
         raise StoreError(NOT_MIGRATED)
 
 
 def behind(base: bytes, routes: Sequence[int] = ()) -> Operation[list[bytes]]:
-    """Return the ids of the messages that wait behind the message `base` in its key, last first.
+    """Return the ids of the later messages with the same ordering key as `base`, last first.
 
     With `routes`, only the message's copies on those routes are considered.
     """
@@ -313,7 +340,7 @@ def behind(base: bytes, routes: Sequence[int] = ()) -> Operation[list[bytes]]:
     if not (yield from digests([base])):
         return []
     found = []
-    for state in (0, 1):  # new entries are behind all open ones
+    for state in (0, 1):  # entries that no relay has seen yet (0) come after all others (1)
         found += yield Sql(
             f"SELECT h.id, o.route FROM {TABLE} o JOIN {TABLE} h ON h.digest = o.digest"
             f" AND h.state = {state} AND (-h.state, h.place) > (-o.state, o.place)"
@@ -324,10 +351,11 @@ def behind(base: bytes, routes: Sequence[int] = ()) -> Operation[list[bytes]]:
 
 
 def given_up(bases: Iterable[bytes]) -> Operation[None]:
-    """Unblock the keys of those of these messages that have been cancelled or forgotten."""
+    """Unblock the ordering keys of the messages in `bases` that were cancelled or forgotten."""
     if entries := (yield from digests(bases)):
-        # Each search for a key's head steps over all its ended entries. So close the others here,
-        # and pass only one entry of each key to `advance`.
+        # `advance` searches for a key's first pending message once for each entry, and each search
+        # steps over all of the key's ended entries. So close most entries here, and pass only one
+        # entry of each key to `advance`.
         last = {digest: entry for entry, digest in entries.items()}
         keeps = yield from kept_payloads.has_table()
         kept = _KEPT_ROWS if keeps else "0"
@@ -346,15 +374,17 @@ def _hold(condition: str, receipts: int = HELD) -> str:
 
 
 def put_back(rows: Sequence[Entry], *, staged: bool = False) -> Operation[None]:
-    """Return rows that are being resent to their places in their keys.
+    """Give rows that are being resent their original positions in their ordering keys.
 
-    Rows without a key are ignored. With `staged`, the keys stay blocked until `unstage` is called.
+    Rows without a key are ignored. Set `staged` if more rows of the same keys will follow. The keys
+    then stay blocked until `unstage` is called.
     """
     yield from check_rights(base for base, _ in rows)
     found = yield from digests(base for base, _ in rows)
     if not (entries := [each for each in rows if each in found]):
         return
-    # A restored row may come before its key's current head, so hold each head again.
+    # A resent row may come before the message that its key has already released. So block that
+    # message again. `advance` below releases whichever is now first.
     one_of_each = list({found[each]: each for each in entries}.values())
     for some in pages(one_of_each):
         heads = yield Sql(
@@ -374,14 +404,17 @@ def put_back(rows: Sequence[Entry], *, staged: bool = False) -> Operation[None]:
 
 
 def find_staged(routes: Sequence[int]) -> Operation[list[Entry]]:
-    """Return the staged rows of these routes, oldest first. This reads all waiting rows."""
+    """Return the rows on these routes that `put_back` has blocked with `staged`, oldest first.
+
+    This reads all waiting rows.
+    """
     those = f"route = ANY ($1::bigint[]) AND receipts = {STAGED}"
     rows = yield Sql(f"SELECT id, route FROM {_WAITING} WHERE {those} ORDER BY seq", list(routes))
     return [(base, route) for base, route in rows]
 
 
 def unstage(rows: Sequence[Entry]) -> Operation[None]:
-    """Turn a page of staged rows into held rows, and release each that is the head of its key."""
+    """Unblock a page of rows from `find_staged`, and release each that is first in its key."""
     those = f"id IS NOT NULL AND {_THESE} AND receipts = {STAGED}"
     yield from together(for_rows(f"UPDATE {_WAITING} SET receipts = {HELD} WHERE {those}", rows))
     keeps = yield from kept_payloads.has_table()
@@ -389,7 +422,7 @@ def unstage(rows: Sequence[Entry]) -> Operation[None]:
 
 
 def prune(before_ms: int) -> Operation[None]:
-    """Delete the ended entries whose kept payloads are about to be deleted."""
+    """Delete the order entries of ended messages whose kept payloads are about to be deleted."""
     if not (yield from has_table()):
         return
     # Use two statements, because for a join PostgreSQL may read a whole week's entries.

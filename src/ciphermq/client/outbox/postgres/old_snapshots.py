@@ -1,7 +1,7 @@
 """Warns about a session whose old snapshot keeps PostgreSQL from vacuuming deleted rows.
 
-Each of the relay's polls then reads all those dead rows. A relay can't skip them by remembering a
-position, because a transaction can commit a low `seq` at any time.
+Each of the relay's polls then reads all those dead rows. A relay can't skip them by remembering how
+far it has read, because a slow transaction can commit a row with a low `seq` at any time.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ _OLDEST: Final = """
 """Finds who holds the oldest snapshot, using only columns that every role may read.
 
 An open transaction that has written, in any database, makes all later snapshots as old as itself.
-So such a writer is named in preference to readers. A session without a database belongs to a
-standby with ``hot_standby_feedback``.
+So the query names such a writer in preference to the readers that it affects. A session without a
+database belongs to a standby with ``hot_standby_feedback``.
 """
 
 _log = get_logger("client")

@@ -1,9 +1,9 @@
-"""Decides who owns an Outbox that is in a later schema of PostgreSQL's search path.
+"""Decides whether an Outbox in a later schema of PostgreSQL's search path belongs to us.
 
 With the path ``stock, public``, the Outbox in ``public`` may belong to another service, whose relay
 would never send our messages. Or it may be ours, and then new tables in ``stock`` would hide the
-messages that wait there. The names in the tables are not verified, so this check only prevents
-mistakes.
+messages that wait there. The identity names in the tables are not verified, so this check only
+prevents mistakes.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ class OutboxOwner:
         self._warned = False
 
     def is_foreign(self, schema: str) -> Operation[bool]:
-        """Return whether the Outbox in `schema` is closed to this role, or only others have used
-        it.
+        """Return whether the Outbox in `schema` belongs to somebody else.
+
+        It does if this role may not use it, or if only other identities have used it.
         """
         ((usable,),) = yield Sql(
             "SELECT has_table_privilege($1::text, 'SELECT, INSERT')",
@@ -61,12 +62,12 @@ class OutboxOwner:
         return False
 
     def created(self) -> Operation[None]:
-        """Record the identity's name in the new tables, as its first relay would do later."""
+        """Record the identity's name in newly created tables, to mark them as its own."""
         if name := self._known_name():
             yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", name)
 
     def _known_name(self) -> str | None:
         try:
             return self._keys.identity.name
-        except CipherMQError:  # a job that only migrates or monitors has no keys
+        except CipherMQError:  # a job that only migrates or monitors may have no identity
             return None

@@ -30,8 +30,8 @@ from ciphermq.protocol.message import OutgoingMessage, Payload
 class PostgresOutbox(OutboxBase):
     """Stores messages in PostgreSQL, encrypted, in the application's own transactions.
 
-    `Client.relay` or `Client.drain` sends them. Any number of relays may run, of which one is
-    active. Threads and tasks may share an Outbox, and making one reads no file and opens no
+    `Client.relay` or `Client.drain` sends them. Any number of relays may run, but only one sends at
+    a time. Threads and tasks may share an Outbox. Creating an Outbox reads no file and opens no
     connection. Leaving its `with` block closes it.
 
     Args:
@@ -43,9 +43,9 @@ class PostgresOutbox(OutboxBase):
             returns a receipt, and send it again if none comes.
         timeout: How long a statement on the Outbox's own connection may take.
         clock: Returns the time in seconds since 1970.
-        prepare: Let a psycopg connection prepare the statement of `add`, which saves PostgreSQL the
-            planning. The statement then stays in the session, which a pooler must support. Other
-            libraries follow their own settings.
+        prepare: Whether a psycopg connection may prepare the statement of `add`, so that PostgreSQL
+            need not plan it each time. The prepared statement stays in the session, so a connection
+            pooler must support that. Other drivers follow their own settings.
 
     Raises:
         UsageError: `database` is malformed, or `identity` is missing.
@@ -83,7 +83,7 @@ class PostgresOutbox(OutboxBase):
 
     @staticmethod
     def schema_sql(since: int = 0) -> str:
-        """Write the statements that create or upgrade the tables, for a migration.
+        """Return the SQL that creates or upgrades the tables, for use in a migration.
 
         Args:
             since: The version that the tables have; 0 if there are none yet.
@@ -107,7 +107,8 @@ class PostgresOutbox(OutboxBase):
     def close(self) -> None:
         """Close the Outbox's own connection. A relay has a separate connection, which stays open.
 
-        A later call connects again, and opens an identity that was given by name or directory anew.
+        A later call connects again. If the identity was given by name or directory, that call also
+        loads it again.
         """
         self._store.close()
 
@@ -149,14 +150,16 @@ class PostgresOutbox(OutboxBase):
             routing_key: The routing key for `exchange`.
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
-            ttl: The time to live, counted from now. None: no expiry.
+            ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
-            key: Messages with the same key, receiver and queue take effect in order: each leaves
-                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
-            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
-                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
+            key: An ordering key. Messages with the same key, receiver and queue take effect in
+                order: each is sent only when the one before has its receipt. A key needs receipts,
+                and can't be combined with `ttl`.
+            on_reject: What happens to later messages with the same `key` if the receiver rejects
+                this one. With `"continue"`, they are sent. With `"hold"`, they wait until this
+                message is redriven and done, or is cancelled.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -203,7 +206,7 @@ class PostgresOutbox(OutboxBase):
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
-            ttl: The time to live, counted from now. None: no expiry.
+            ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
@@ -259,14 +262,16 @@ class PostgresOutbox(OutboxBase):
             routing_key: The routing key for `exchange`.
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
-            ttl: The time to live, counted from now. None: no expiry.
+            ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
-            key: Messages with the same key, receiver and queue take effect in order: each leaves
-                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
-            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
-                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
+            key: An ordering key. Messages with the same key, receiver and queue take effect in
+                order: each is sent only when the one before has its receipt. A key needs receipts,
+                and can't be combined with `ttl`.
+            on_reject: What happens to later messages with the same `key` if the receiver rejects
+                this one. With `"continue"`, they are sent. With `"hold"`, they wait until this
+                message is redriven and done, or is cancelled.
 
         Returns:
             The `Message.id` that its receivers will see.
@@ -316,7 +321,7 @@ class PostgresOutbox(OutboxBase):
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
-            ttl: The time to live, counted from now. None: no expiry.
+            ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.

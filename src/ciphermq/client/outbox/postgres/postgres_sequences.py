@@ -1,4 +1,4 @@
-"""Advances an Outbox's sequences that are behind their tables.
+"""Advances an Outbox's PostgreSQL sequences if they have fallen behind their tables' rows.
 
 Logical replication, and tools that copy only rows, leave each sequence at 1. A new row would then
 collide with a waiting row, or overtake it. Advancing a sequence needs the UPDATE right on it, which
@@ -26,8 +26,8 @@ _INSERT_IF_KNOWN: Final = (
 )
 _DELETE: Final = f"DELETE FROM {_WAITING} WHERE seq = $1::bigint"
 _MOST_INSERTS: Final = 3
-"""How often an insert is tried. Two transactions that advance a sequence at the same time can set
-it back a little, so one repair may not be enough.
+"""How often an insert is tried while the sequence is behind. Two transactions that advance a
+sequence at the same time can set it back a little, so one repair may not be enough.
 """
 
 
@@ -52,8 +52,7 @@ def _advancing(table: str) -> str:
 
 
 def left_behind(table: str) -> StoreError:
-    """Return the error for a sequence that is behind its table, and that this role can't
-    advance."""
+    """Return the error for a sequence that is behind its table, if this role can't fix that."""
     return StoreError(
         f"the sequence of {table} is behind the table's rows, as after a move by logical "
         "replication, and this role may not advance it: as the table's owner, run "
@@ -76,7 +75,8 @@ class WaitingOrder:
     def insert(self, row: tuple[object, ...], store_names: Sql) -> Operation[int]:
         """Insert a row, and return its `seq`.
 
-        `store_names` is the statement that stores the row's route and data key if they are missing.
+        `store_names` is the statement that stores the row's route (its destination) and its
+        encryption key, if the database doesn't have them yet.
         """
         wake = yield from self._waker.expression()
         last = self._last_seq
@@ -98,6 +98,6 @@ class WaitingOrder:
                 self._last_seq = inserted[0][0]
                 return int(inserted[0][0])
             yield Sql(_advancing(_WAITING))
-        if inserted:  # the application may catch the error and commit
+        if inserted:  # remove the misplaced row: the application may catch the error and commit
             yield Sql(_DELETE, inserted[0][0])
         raise left_behind(_WAITING)

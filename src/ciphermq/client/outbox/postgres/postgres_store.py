@@ -39,8 +39,9 @@ from ciphermq.protocol.message import OutgoingMessage, Payload
 T = TypeVar("T")
 
 OUTBOXES: Final[WeakSet[PostgresOutboxStore]] = WeakSet()
-"""The Outboxes of this process. ``manage.py ciphermq_relay`` looks for the project's Outbox
-here."""
+"""The PostgreSQL Outboxes of this process. ``manage.py ciphermq_relay`` looks here for the
+project's Outbox.
+"""
 
 
 OWN_TRANSACTION: Final = object()
@@ -135,14 +136,14 @@ class PostgresOutboxStore(OutboxStore[object]):
         return self._own.run(self._waking_relay(operation))
 
     def _waking_relay(self, operation: Operation[T]) -> Operation[T]:
-        """Run `operation`, and wake the relay: a retry or a cancellation can make rows sendable."""
+        """Run `operation`, and wake the relay, since a retry or cancel can make rows sendable."""
         result = yield from operation
         wake = yield from self._waker.expression()
         yield Sql(f"SELECT {wake}")
         return result
 
     def _route_number(self, route: Route, key: RowKey) -> Operation[int]:
-        yield from ()  # `_insert` stores the route and the key
+        yield from ()  # no statement is needed: `_insert` stores the route and the key
         names = ",".join(route.to), route.exchange, route.routing_key
         if any("\0" in name for name in names):
             raise UsageError("PostgreSQL can't store a route with a NUL character in its names")

@@ -2,15 +2,16 @@
 
 Applications' transactions only insert, and the only unique indexes that they touch are on a
 sequence or a random id. So they never wait for each other or for the relay. The price is that a
-route or a data key appears twice if two transactions store it at the same time.
+route (a destination) or a row encryption key appears twice if two transactions store it at the same
+time.
 
 The lease is a row, because a pooler in transaction mode doesn't preserve session locks. The lease's
-expiry only decides when another relay may take over. What keeps two relays apart is the fence: each
-transaction of a relay begins by incrementing the row's counter, which must still have the value
-that this relay left there. The fence also fails after a failover or a restore that has lost the
-relay's last commits. And it fails on any server or table other than the one where the lease was
-taken, because a standby or a backup may lack a row that the relay has read, and give that row's
-`seq` to another message.
+expiry only decides when another relay may take over. A fencing counter keeps two relays apart: each
+transaction of a relay begins by incrementing that counter, which must still have the value that
+this relay left there. This check also fails after a failover or a restore that has lost the relay's
+last commits. And it fails on any server or table other than the one where the lease was taken,
+because a standby or a backup may lack a row that the relay has read, and give that row's `seq` to
+another message.
 
 A relay sends only what it has committed itself. The relay's commit waits for the disk and the
 synchronous standby, and comes after the application's commit in the WAL. So the application's
@@ -163,9 +164,9 @@ EXECUTE 'CREATE TABLE ' || (SELECT relnamespace::regnamespace::text FROM pg_cata
     body bytea NOT NULL,
     UNIQUE (id, route)
 )'; END IF; END $retained$"""
-"""Creates the table of retained payloads if it is missing. ``CREATE TABLE IF NOT EXISTS`` would
-need the CREATE right even when it does nothing. It would also use the first schema of the search
-path, although the other tables may be in a later schema.
+"""Creates the table for the payloads of failed messages, if it is missing. ``CREATE TABLE IF NOT
+EXISTS`` would need the CREATE right even when it does nothing. It would also use the first schema
+of the search path, although the other tables may be in a later schema.
 """
 
 _KEPT: Final = f"""DO $kept$ DECLARE beside regnamespace = (SELECT relnamespace
@@ -195,9 +196,9 @@ EXECUTE 'CREATE INDEX ciphermq_outbox_kept_by_key ON ' || beside
 EXECUTE 'CREATE TABLE ' || beside
     || '.ciphermq_outbox_kept_key (id bytea PRIMARY KEY, sealed bytea NOT NULL)';
 END IF; END $kept$"""
-"""Creates the tables of kept payloads, if this role may. A service calls `create_tables` at each
-start, even with a role that may create nothing. Only `keep_payloads` and rejected messages need
-these tables, so such a role continues without them.
+"""Creates the tables for payloads that are kept after their receipts, if this role may create
+tables. A service calls `create_tables` at each start, even with a role that may create nothing.
+Only `keep_payloads` and rejected messages need these tables, so such a role continues without them.
 """
 
 _ORDER: Final = f"""DO $order$ DECLARE beside regnamespace = (SELECT relnamespace
@@ -219,7 +220,9 @@ EXECUTE 'CREATE INDEX ciphermq_outbox_order_by_route ON ' || beside
 EXECUTE 'CREATE INDEX ciphermq_outbox_order_open ON ' || beside
     || '.ciphermq_outbox_order (digest, place) WHERE state = 1';
 END IF; END $order$"""
-"""Creates the order table, if this role may. Only messages with a key need it."""
+"""Creates the table for ordering keys, if this role may create tables. Only messages with a `key`
+need it.
+"""
 
 _REJECTED: Final = f"""DO $rejected$ DECLARE beside regnamespace = (SELECT relnamespace
     FROM pg_catalog.pg_class WHERE oid = 'ciphermq_outbox_waiting'::regclass); BEGIN
@@ -238,8 +241,9 @@ EXECUTE 'CREATE INDEX ciphermq_outbox_rejected_by_time ON ' || beside
 END IF; END $rejected$"""
 
 _QUICKLY_INDEXED_BYTES: Final = 4 << 20
-"""The largest size of both tables at which sends may wait for their new indexes. That is about
-25,000 rows at most.
+"""The tables `ciphermq_outbox_waiting` and `ciphermq_outbox_failed` get new indexes at a start only
+if together they are no larger than this, because sends must wait while the indexes are built. This
+is about 25,000 rows at most.
 """
 
 _INDEX_BY_COPY_IF_QUICK: Final = f"""DO $by_copy$ BEGIN
@@ -256,20 +260,22 @@ DROP INDEX IF EXISTS ciphermq_outbox_waiting_by_id, ciphermq_outbox_failed_by_id
 END IF;
 EXCEPTION WHEN OTHERS THEN NULL;
 END $by_copy$"""
-"""Replaces the indexes by id that 2.0.0b5 and earlier releases have created. Each subscriber has a
-row with the message's id, so a search by id alone reads all their rows.
+"""Replaces the indexes on `id`, which 2.0.0b5 and earlier releases have created, with indexes on
+`id` and `route`. Each subscriber of a topic has a row with the message's id, so a search by id
+alone reads the rows of all subscribers.
 
-Sends would queue behind a request for the lock, so the block doesn't wait for it. The timeout frees
-the lock if this process freezes before its commit. Every statement also works with the old indexes.
-So no error here may fail a start, not even that of an event trigger which forbids DDL. A later
-start tries again.
+The application's inserts would queue behind a waiting request for the table lock, so the block
+doesn't wait for that lock. The timeout frees the lock if this process freezes before its commit.
+Every statement also works with the old indexes. So every error here is ignored, even one from an
+event trigger that forbids DDL. A later start tries again.
 """
 
 
 class _OutboxTableSet(TableSet):
-    """The Outbox's tables, including those of `failed_payloads`, `kept_payloads`, `key_order` and
-    `rejected_messages`. Adding these doesn't raise the version, which an older release would
-    refuse.
+    """The Outbox's tables, including the optional ones that later releases have added.
+
+    Those belong to `failed_payloads`, `kept_payloads`, `key_order` and `rejected_messages`. Adding
+    them doesn't raise the schema version, because an older release would refuse a higher version.
     """
 
     def _statements(self, since: int) -> Iterator[str]:
@@ -280,9 +286,10 @@ class _OutboxTableSet(TableSet):
         yield _REJECTED
 
     def create(self) -> Operation[None]:
-        """Also replace the indexes of existing tables, if that is quick.
+        """Create the tables, and replace the old indexes of existing tables if that is quick.
 
-        `sql` leaves that out, because a migration would hold the lock until its own end.
+        The migration script from `sql` leaves the indexes alone, because a migration would hold the
+        table lock until its own end.
         """
         yield from super().create()
         yield Sql(_INDEX_BY_COPY_IF_QUICK)
@@ -329,9 +336,9 @@ class PostgresRelayDatabase:
         self.active = self.deposed = False
         if self._sleep_lock.is_held:
             self._connection.read(self._sleep_lock.release())
-        # The lease is also taken if it expires implausibly late, because after a failover that time
-        # may come from another server's clock. The row is inserted if a tool has emptied the
-        # tables, as Django's tests do.
+        # Take the lease if it is ours or has expired. Also take it if it expires implausibly late,
+        # because after a failover that time may come from another server's clock. The lease's row
+        # is inserted if a tool has emptied the tables, as Django's tests do.
         rows = self._connection.run(
             query(
                 "INSERT INTO ciphermq_outbox_relay AS r (holder, until_ms)"

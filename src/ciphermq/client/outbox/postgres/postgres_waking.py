@@ -1,8 +1,8 @@
 """Lets a relay sleep on PostgreSQL, and makes every commit of a message wake it.
 
-Transactions that notify commit one at a time, which is slow. So senders notify only while the relay
-sleeps. They learn that from an advisory lock, of which each Outbox has one. Both sides only try to
-take the lock, and never wait for it::
+PostgreSQL commits transactions that use NOTIFY one at a time, which is slow. So senders notify only
+while the relay sleeps. They learn that from an advisory lock, of which each Outbox has one. Both
+sides only try to take the lock, and never wait for it::
 
     a sender    tries for the lock, shared, until its transaction ends. If refused, it notifies
     the relay   listens, tries for the lock exclusively, looks once more, and sleeps.
@@ -24,8 +24,9 @@ from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import polling
 
 OUTBOX_FROZEN_SESSION: Final = 15.0  # limit
-"""How long PostgreSQL 14 or later keeps the session of a relay that has frozen in its sleep. Until
-then every commit of a message notifies."""
+"""If a relay freezes while it sleeps, PostgreSQL 14 or later ends its session after this long.
+Until then the relay holds its lock, so every commit of a message must notify.
+"""
 
 _OUTBOX: Final = "'ciphermq_outbox_waiting'::regclass::oid"
 """Identifies this Outbox in channel names and locks. Those are shared by the whole database, which
@@ -37,14 +38,15 @@ CHANNEL: Final = f"'ciphermq_outbox_' || {_OUTBOX}"
 _LOCK: Final = f"{int.from_bytes(b'CMQw')}, {_OUTBOX}::int"
 
 _QUEUE_HAS_SPACE: Final = "pg_notification_queue_usage() < 0.25"
-"""Whether there is space for a notification. A listener that doesn't read lets PostgreSQL's
-notification queue grow, and a full queue makes each notifying commit fail.
+"""The SQL condition that PostgreSQL's notification queue has space. A listener that doesn't read
+lets that queue grow, and a full queue makes each notifying commit fail.
 """
 
 _CAN_WAIT: Final = "current_setting('lock_timeout')::interval NOT BETWEEN '1ms' AND '999ms'"
-"""Whether this session's `lock_timeout` is long enough to notify. A notifying commit waits for
-other notifying commits, and fails at its `lock_timeout`. A timeout of a second or more expires only
-if commits hang. That is too rare to justify delaying each message by up to a second.
+"""The SQL condition that this session's `lock_timeout` is long enough for it to notify. A notifying
+commit waits for other notifying commits, and fails at its `lock_timeout`. A timeout of a second or
+more expires only if commits hang. That is too rare to justify not notifying, which would delay each
+message by up to a second.
 """
 
 _WAKE: Final = (
@@ -62,21 +64,26 @@ _HAS_RIGHTS: Final = " AND ".join(
         "pg_notify(text, text)",
     )
 )
-"""Whether this role may call the functions that waking needs. A hardened database revokes these
-rights, and a statement needs them even for a branch that is not taken.
+"""The SQL condition that this role may call the functions that are needed to wake a relay. A
+hardened database revokes these rights, and a statement needs them even for a branch that is not
+taken.
 """
 
 _IS_LISTENING: Final = f"{CHANNEL} IN (SELECT pg_listening_channels())"
-"""Whether this session listens. The connection can be replaced between any two statements."""
+"""The SQL condition that this session listens for notifications. It is checked in the statement
+itself, because the connection can be replaced between any two statements.
+"""
 
 _SET_UP: Final = (
     "SELECT set_config(name, $1::text, false)"  # noqa: S608
     # While the server is blocked sending notifications, only `tcp_user_timeout` applies.
     " FROM unnest(ARRAY['idle_session_timeout', 'tcp_user_timeout']) AS name"
     f" WHERE current_setting(name, true) IS NOT NULL AND {_IS_LISTENING} AND {_HAS_RIGHTS}"
-    # A transaction that has notified can't be prepared for two-phase commit.
+    # Don't sleep if two-phase commit is enabled, because a sender's transaction that has notified
+    # can't be prepared.
     " AND current_setting('max_prepared_transactions') = '0'"
-    # Senders probably have the same `lock_timeout`, and might not notify: see `_CAN_WAIT`.
+    # Don't sleep if there is a `lock_timeout`. Senders probably have the same one, and then might
+    # not notify: see `_CAN_WAIT`.
     " AND current_setting('lock_timeout') = '0'"
 )
 """Sets the session's timeouts. It returns no row if the relay must not sleep on this connection."""
@@ -89,8 +96,9 @@ class RelayWaker:
         self._expression = ""
 
     def expression(self) -> Operation[str]:
-        """Return SQL that makes its transaction's commit wake the relay. Only the first call
-        queries.
+        """Return an SQL expression that makes its transaction's commit wake the relay.
+
+        The first call checks this role's rights with a query.
         """
         if not self._expression:
             ((has_rights,),) = yield Sql(f"SELECT {_HAS_RIGHTS}")
@@ -99,8 +107,9 @@ class RelayWaker:
 
 
 class SleepLock:
-    """The lock that a relay holds while it sleeps. Its state changes only in the connection's
-    thread.
+    """The advisory lock that a relay holds while it sleeps, to tell senders to notify it.
+
+    Its state changes only in the connection's thread.
     """
 
     def __init__(self, connection: OwnConnection) -> None:
@@ -108,8 +117,7 @@ class SleepLock:
         self._connection = connection
         self._wake: Callable[[], None] = lambda: None
         self._is_allowed: bool | None = None
-        """Whether `_SET_UP` allows sleeping on the current connection, or None before it has
-        run."""
+        """Whether `_SET_UP` allows sleeping on this connection, or None before it has run."""
         self._retry_at = -math.inf
         self._backoff = polling.OUTBOX_BUSY_POLL
 
@@ -119,8 +127,10 @@ class SleepLock:
         self._connection.listen(channel, self._notified, self._disconnected)
 
     async def acquire(self, has_rows: str) -> bool:
-        """Try to take the lock, unless the SQL condition `has_rows` holds. Return whether it is
-        held.
+        """Try to take the lock, and return whether it is held.
+
+        The lock is not taken if the SQL condition `has_rows` holds, because the relay then has
+        work.
         """
         is_possible = self._connection.is_listening and self._is_allowed is not False
         if is_possible and not self.is_held and clock.source.monotonic() >= self._retry_at:
@@ -156,7 +166,8 @@ class SleepLock:
             self._notified()
 
     def _notified(self) -> None:
-        # Release the lock in this thread, because the application may be blocking the relay's loop.
+        # Release the lock here, in the connection's thread. The relay's event loop could do it too
+        # late, because the application may be blocking that loop.
         if self.is_held:
             self.is_held = False
             self._connection.read_soon(_unlock())

@@ -1,8 +1,9 @@
-"""Chooses the message copies that ``ciphermq outbox cancel`` cancels.
+"""Implements ``ciphermq outbox cancel``, which can cancel a message for just one receiver.
 
-With receipts, each inbox and each subscriber has its own row, and all these copies have the same
-message id. In any other row, the receivers share one copy. That row is authenticated together with
-their names, so a single receiver can't be removed from it.
+With receipts, a message has a separate row (a *copy*) for each inbox queue and for each subscriber
+of a topic, and all these copies have the same message id. In all other cases, the receivers share
+one copy. That row is authenticated together with their names, so a single receiver can't be removed
+from it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _COPIES: Final = (
 
 
 class SentCopy(NamedTuple):
-    """A cancelled copy of a message, which may be a dead letter of its queue."""
+    """A cancelled message that was already sent to `queue`, and may be a dead letter there."""
 
     message_id: str
     queue: str
@@ -38,16 +39,20 @@ class SentCopy(NamedTuple):
 
 
 class Cancellation:
-    """Cancels the copies of one receiver or of all, in short transactions, and counts them."""
+    """Cancels messages for one receiver or for all, in short transactions, and counts them."""
 
     def __init__(self, store: OutboxStore[Any], to: str | None) -> None:
-        """Raises `UsageError` if the Outbox has never had a message for `to`."""
+        """Prepare to cancel for the receiver `to`, or for all receivers if `to` is None.
+
+        Raises `UsageError` if the Outbox has never had a message for `to`.
+        """
         self.messages = 0
         self.already_sent = 0
         self._by_route: Counter[int] = Counter()
         self.sent_copies: list[SentCopy] = []
-        """The cancelled copies that may be dead letters: those that were rejected, and those that
-        were named by id and were sent without getting a receipt.
+        """The cancelled messages that may now be dead letters at the broker: those that a receiver
+        has rejected, and those that the caller named by id and that were sent without getting a
+        receipt.
         """
         self._store = store
         self._write = store.bulk_writer()
@@ -69,7 +74,9 @@ class Cancellation:
     def cancel(self, message_ids: Iterable[str], *, with_held: bool) -> int:
         """Cancel these messages, and return how many of them were in the Outbox.
 
-        Raises `UsageError`, before any change, if the receiver shares a copy with another receiver.
+        With `with_held`, also cancel the later messages with the same ordering keys. Raises
+        `UsageError`, before any change, if the receiver shares a message's row with another
+        receiver.
         """
         named = outcomes.by_row(message_ids)
         held: dict[bytes, Bitmap] = {}
@@ -90,16 +97,17 @@ class Cancellation:
         return self._cancel(ordered | named)
 
     def cancel_all(self) -> tuple[set[str], bool]:
-        """Cancel all copies that the receiver doesn't share with others.
+        """Cancel all of the receiver's messages, except those whose rows it shares with others.
 
-        Returns the other receivers of the shared copies, which stay, and whether some copies stay
+        Returns the names of those other receivers, and whether some messages could not be cancelled
         because they have no ids.
         """
         found = self._store.read(_copies_by_route(self._routes))
         own = [row for row in found if row[0] is not None and row[1] in self._own]
         asked = dict.fromkeys(_held_first(own), 0)
         for base, _, bits, *_ in own:
-            # A hold has no bitmap, and stands for one message.
+            # An entry that only blocks an ordering key (a hold) has no bitmap, and stands for one
+            # message.
             asked[base] |= int.from_bytes(bits, "little") or 1
         self._note_sent_copies(asked, {})
         self._cancel(asked)
@@ -136,8 +144,9 @@ class Cancellation:
 
 
 def _held_first(copies: Iterable[tuple[Any, ...]]) -> list[bytes]:
-    """Return the ids with each key's last message first, because cancelling a key's head would
-    release the message behind it.
+    """Return the ids in the order for cancelling: each ordering key's last message first.
+
+    Cancelling a key's first message would release the next one, which could then be sent.
     """
     return [row[0] for row in sorted(copies, key=lambda row: row[3:], reverse=True)]
 
@@ -157,8 +166,11 @@ def _queues() -> Operation[dict[int, list[tuple[str, tuple[str, ...]]]]]:
 
 
 def _sent_copies(bases: Sequence[bytes]) -> Operation[list[tuple[bytes, int, Bitmap]]]:
-    """Return the id, the route and the messages of the rows that were sent and have no receipt, and
-    of the holds whose rejected payloads were not kept."""
+    """Return (id, route, bitmap) for the messages that were sent and may be dead letters.
+
+    These are the messages that have no receipt, and the rejected messages that block their ordering
+    keys and whose payloads were not kept.
+    """
     found = []
     for some in key_order.pages(bases):
         found += yield Sql(
@@ -169,7 +181,7 @@ def _sent_copies(bases: Sequence[bytes]) -> Operation[list[tuple[bytes, int, Bit
             f" AND (code = '{NoReceipt.code}' OR {key_holds.IS_ALONE})",
             some,
         )
-    # A hold has no bitmap, and stands for one message.
+    # An entry that only blocks an ordering key (a hold) has no bitmap, and stands for one message.
     return [(base, route, int.from_bytes(bits, "little") or 1) for base, route, bits in found]
 
 

@@ -33,7 +33,8 @@ def forget_failed(
 
 def _forget(seqs: list[int], until_ms: int, stays: str) -> Operation[tuple[int, int]]:
     yield Sql(LOCK)
-    # Check the time again: a revoked reader's entry may have got a later time since it was read.
+    # Check the time again. The entry that counts a revoked receiver's missed messages is updated
+    # with each message, so it may have got a later time since it was read.
     chosen = f"seq IN ({numbers(seqs)}) AND {_FAILED_UNTIL}"
     those = f"FROM ciphermq_outbox_failed AS f WHERE {chosen}"
     ((total, staying),) = yield Sql(
@@ -50,7 +51,6 @@ def _forget(seqs: list[int], until_ms: int, stays: str) -> Operation[tuple[int, 
 
 
 def _release_leftovers() -> Operation[None]:
-    """Delete the payloads that a process of 2.0.0b2 has left behind when it removed their
-    entries."""
+    """Delete the payloads that are left over where release 2.0.0b2 has removed failed entries."""
     yield Sql(LOCK)
     yield from failed_payloads.release()

@@ -1,4 +1,4 @@
-"""Finds the messages that a restored receiver may have lost, and resends them.
+"""Finds the messages that a receiver may have lost in a restore from a backup, and resends them.
 
 The stored receipts say which messages the receiver has reported as done, and `kept_payloads` has
 their rows. There may be very many of both, so each statement reads or writes only a page.
@@ -41,13 +41,15 @@ class ResentMessages(msgspec.Struct, frozen=True):
     """What `Outbox.resend` has done with the messages that a receiver had reported as done.
 
     Attributes:
-        messages: How many wait to be sent again.
+        messages: How many are waiting to be sent again.
         expired: How many were left out, because their time to live is over.
         missing: How many can't be sent again, because their payloads were not kept.
-        owed: How many others go again too, because they were sent and have no receipt yet.
-        kept_since_ms: Receipts from before this time are deleted, after `Receipts.keep`. If `since`
-            is earlier, their messages are neither sent nor counted. In milliseconds since 1970.
-        resumed_since_ms: The earlier `since` of an interrupted call, if that was used instead.
+        owed: How many further messages are resent because they were sent and have no receipt yet.
+        kept_since_ms: The time, in milliseconds since 1970, before which receipts have been deleted
+            because of `Receipts.keep`. If `since` is earlier, the messages in between are neither
+            sent nor counted.
+        resumed_since_ms: If an earlier call with an earlier `since` was interrupted, this call has
+            used that time instead, and this is that time. Otherwise None.
     """
 
     messages: int
@@ -59,7 +61,7 @@ class ResentMessages(msgspec.Struct, frozen=True):
 
 
 class _KeptRow(NamedTuple):
-    """A kept row to resend. These tuples sort by age, because `added_at` is the time in the id."""
+    """A stored payload to resend. These tuples sort by age: `added_at` is the time in the id."""
 
     added_at: bytes
     added: int
@@ -72,8 +74,9 @@ class _KeptRow(NamedTuple):
 def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -> ResentMessages:
     """Resend lost messages, as `Outbox.resend` describes. Each `write` is one transaction."""
     done: _Done = defaultdict(int)
-    # Distrust older receipts before reading the stored ones. Otherwise the relay could store a
-    # "done" from before the restore after the search below, and its message would not be resent.
+    # First make the relay distrust receipts from before the receiver's restore, and only then read
+    # the stored receipts. Otherwise the relay could store a "done" from before the restore after
+    # the search below, and its message would not be resent.
     latest_ms, owed, send_again = write(_begin(to, since_ms, now_ms))
     if (resumed_ms := read(_unfinished_before(to, since_ms))) is not None:
         since_ms = resumed_ms
@@ -94,9 +97,13 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
         resent, owed = resent + count, max(0, owed - waited)
     write(_finish(to, since_ms))
     if send_again is not None:
-        # Several calls may run at once. Read the staged rows before the unfinished calls: then the
-        # call that finishes last finds all staged rows, and `incomplete` covers every unfinished
-        # call that has staged one of them.
+        # If an ordering key's rows needed several transactions, they were put back as blocked
+        # ("staged"), and must now be unblocked. But another `resend` may be running, and may still
+        # have rows to put back. Its routes are `incomplete`, and stay blocked.
+        #
+        # Read the staged rows first, and the running calls second. Then `incomplete` covers every
+        # running call that has staged one of those rows, and the call that finishes last unblocks
+        # them all.
         found = read(key_order.find_staged(read(_routes_to(to))))
         incomplete = read(_incomplete_routes())
         for entries in key_order.pages([each for each in found if each[1] not in incomplete]):
@@ -110,10 +117,10 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
 def _transactions(
     rows: Sequence[_KeptRow], digests: Mapping[key_order.Entry, bytes]
 ) -> Iterator[tuple[list[_KeptRow], bool]]:
-    """Divide rows among transactions, and yield each group with whether it must be staged.
+    """Divide rows among transactions. Yield each group, and whether it must stay blocked.
 
-    A key's rows either share one transaction or are staged. Otherwise the key could continue before
-    all its rows are back.
+    An ordering key must not move on before all of its rows are back. So a key's rows share one
+    transaction. If they are too many for that, they stay blocked (staged) until the end.
     """
     by_key: defaultdict[object, list[_KeptRow]] = defaultdict(list)
     for row in rows:
@@ -138,8 +145,10 @@ def _locked(write: Sql) -> Operation[None]:
 
 
 def _begin(to: str, since_ms: int, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
-    """Distrust earlier receipts, and store `since_ms` in the same transaction, because the search
-    for lost messages may take long and be interrupted.
+    """Make the relay distrust earlier receipts from `to`, and record that a `resend` has begun.
+
+    `since_ms` is stored in the same transaction, because the search for lost messages may take long
+    and be interrupted.
     """
     found = yield from _distrust_earlier_receipts(to, now_ms)
     yield from _note_unfinished(to, since_ms)
@@ -158,8 +167,7 @@ def _unfinished_before(to: str, since_ms: int) -> Operation[int | None]:
 
 
 def unfinished() -> Operation[dict[str, int]]:
-    """Return the receivers for which a `resend` has not yet put back all of the lost messages, each
-    with the `since` of that call."""
+    """Return the receivers for which a `resend` has not finished, each with that call's `since`."""
     rows = yield Sql(
         "SELECT source, position FROM ciphermq_outbox_source WHERE source LIKE $1::text",
         f"{marks.RESENDING_SINCE}%",
@@ -176,8 +184,9 @@ def _finish(to: str, since_ms: int) -> Operation[None]:
 
 
 def _incomplete_routes() -> Operation[set[int]]:
-    """Return the routes in which another `resend` still has rows to put back. That call may have
-    begun in the meantime, or may be for another reader of a shared queue.
+    """Return the routes on which another `resend` still has rows to put back.
+
+    That call may have begun in the meantime, or may be for another receiver of a shared queue.
     """
     routes: set[int] = set()
     for name in (yield from unfinished()):
@@ -198,12 +207,12 @@ def _routes_to(to: str) -> Operation[list[int]]:
 
 
 def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
-    """Stop accepting receipts from `to` for earlier batches, and resend the messages that await
-    one.
+    """Stop accepting receipts from `to` for earlier batches, and resend what lacks a receipt.
 
-    Returns a time after all batches and receipts so far, the number of messages that await a
-    receipt, and the statement that resends those of them that have a key. The caller runs that
-    statement once the keys' lost messages are back in front.
+    Returns three things: a time after all batches and receipts so far, the number of messages that
+    await a receipt, and the statement that resends the ones among them that have an ordering key.
+    The caller runs that statement after it has put back the lost messages, which come earlier in
+    their keys.
 
     The time comes from the tables, so it is by the relay's clock, like a receipt's `reached_ms`.
     """
@@ -212,7 +221,8 @@ def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int
     owed = f"route IN ({numbers(routes)}) AND receipts > 0"
     (times,) = yield Sql(
         "SELECT max(sent_ms), (SELECT max(at_ms) FROM ciphermq_outbox_outcome),"
-        " (SELECT max(at_ms) FROM ciphermq_outbox_failed)"  # a late receipt can settle these
+        # a late receipt can still arrive for these
+        " (SELECT max(at_ms) FROM ciphermq_outbox_failed)"
         # Leave out delayed messages that are not due, because their `sent_ms` is in the future.
         f" FROM ciphermq_outbox_waiting WHERE {owed} AND due_ms <= $1::bigint",
         now_ms,
@@ -267,8 +277,10 @@ def _add_done(done: _Done, to: str, since_ms: int) -> Operation[int]:
 def _add_kept(
     rows: list[_KeptRow], bases: list[bytes], done: _Done, to: str, now_ms: int
 ) -> Operation[int]:
-    """Append the kept rows with these ids that went to `to`. Return how many messages have
-    expired."""
+    """Append to `rows` the stored payloads with the ids `bases` that went to `to`.
+
+    Expired messages are left out, and their number is returned.
+    """
     found = yield Sql(
         "SELECT DISTINCT k.seq, added, k.id, route, expires_ms, receivers, routing_key"
         f" FROM {kept_payloads.TABLE} k JOIN ciphermq_outbox_route r ON r.id = k.route"
@@ -288,12 +300,12 @@ def _add_kept(
 def _restore(
     rows: Sequence[_KeptRow], to: str, since_ms: int, now_ms: int, *, staged: bool
 ) -> Operation[tuple[int, int]]:
-    """Put these kept rows back for sending.
+    """Put these stored payloads back into the waiting table, so that they are sent again.
 
     Returns how many of their messages are now waiting, and how many of those were waiting already.
     """
     yield Sql(LOCK)
-    yield from _note_unfinished(to, since_ms)  # another call may have deleted the mark
+    yield from _note_unfinished(to, since_ms)  # another call may have recorded that it has finished
     yield from kept_payloads.restore_keys(now_ms)
     found = yield Sql(
         "SELECT id, route, unsettled FROM ciphermq_outbox_waiting WHERE id = ANY ($1::bytea[])",

@@ -1,1 +1,1 @@
-"""The relay, which seals an Outbox's messages, sends them, and reads their receipts."""
+"""The relay, which encrypts an Outbox's messages, sends them, and reads their receipts."""

@@ -1,6 +1,10 @@
-"""The state and the work of the active relay, which seals rows, commits them and sends them.
+"""The state and the work of the active relay: the one relay that currently sends for an Outbox.
 
-All of this state is read from the tables under one lease, and is dropped with that lease.
+It seals (encrypts and signs) waiting rows into batches, commits the batches, and sends them. A
+*route* is a destination of messages, and is identified by a number.
+
+All of this state is read from the tables when the relay gets the Outbox's lease, and is dropped
+when the relay loses that lease.
 """
 
 from __future__ import annotations
@@ -59,7 +63,9 @@ from ciphermq.protocol.numbering import Numbering, Run
 from ciphermq.protocol.v1_format import is_v1
 
 OUTBOX_UPKEEP: Final = 3600.0  # limit
-"""How often a relay looks for rows under a former key, and for batches that it must seal again."""
+"""How often a relay looks for rows to re-encrypt because its identity has a newer key, and for old
+unconfirmed batches that it must encrypt again.
+"""
 
 
 P = ParamSpec("P")
@@ -68,9 +74,9 @@ T = TypeVar("T")
 _log = get_logger("client")
 
 _UNSEALABLE: Final = (BatchError, RowForged)
-"""Errors that mean that rows can never be sealed. The broker's refusals are not among them: before
-sealing, the broker is only asked for keys and for the receipt queue, and its answer to that must
-not fail a message.
+"""Errors that mean that rows can never be turned into a batch. The broker's refusals are not among
+them. At that stage, the broker is only asked for keys and for the receipt queue, and its answers to
+those requests must not make a message fail.
 """
 
 _PERMANENT_ERRORS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, *_UNSEALABLE)
@@ -95,7 +101,7 @@ class InThread(Protocol):
 
 
 class RelayParts(NamedTuple):
-    """The objects and settings that a relay keeps for its whole life, across leases."""
+    """The objects and settings that a relay keeps for its whole life, whether active or not."""
 
     publisher: OrderedPublisher
     sealer: Sealer
@@ -104,24 +110,26 @@ class RelayParts(NamedTuple):
     policy: Receipts | None
     window: int
     hold: float
-    """How long a route is paused after an error."""
+    """For how many seconds a route (a destination) is paused after an error."""
     retries_forever: bool
     in_thread: InThread
     wake: Callable[[], None]
-    """Starts the next round without a pause."""
+    """Makes the relay's loop run again at once."""
     confirmed: Callable[[int], None]
     """Called with the number of messages in each confirmed batch."""
 
 
 class ActiveRelay:
-    """The relay that holds the Outbox's lease. It starts from what the previous holder
-    committed."""
+    """The relay that holds the Outbox's lease, and so is the one that sends.
+
+    It starts from the state that the previous holder committed.
+    """
 
     def __init__(self, parts: RelayParts, state: RelayState) -> None:
         self.error: CipherMQError | None = None
         """The error that ends the relay."""
         self.closing = False
-        """Whether nothing more is to be sent."""
+        """Whether the relay is shutting down, and must send nothing more."""
         self.in_flight: dict[SealedRow, InFlightBatch] = {}
         self.paused = PausedRoutes(parts.hold)
         self.polls = PollSchedule()
@@ -143,18 +151,19 @@ class ActiveRelay:
         self._confirmed: list[SealedRow] = []
         self._failed: list[FailedBatch] = []
         self._upkeep: tuple[float, object] = 0.0, None
-        """When the next upkeep is due, and the keys that the identity had at the previous
-        upkeep."""
+        """When `run_upkeep` is next due, and the keys that the identity had at its previous run."""
         self._outdated_kept: deque[tuple[bytes, int]] = deque()
-        """Former data keys that still have kept rows, each with the last `seq` that was
-        re-encrypted.
+        """The outdated encryption keys under which payloads are still kept for `resend`. Each key's
+        id comes with the `seq` of the last row that was re-encrypted.
         """
         self._latest_ms = now_ms()
         self._times_checked = False
         self._rounds_behind = 0
         self._expire_at = 0.0
         self._written_at: float | None = None
-        """The time of the last commit, or None if the database's log has been wiped since."""
+        """The time of the last commit, or None if the database's write-ahead log has been emptied
+        since.
+        """
         for row in state.sealed:
             self._unsent[row.route].append(row)
         if parts.policy is not None or state.awaits_receipts:
@@ -167,8 +176,7 @@ class ActiveRelay:
         return next((refusal for refusal in refusals if refusal is not None), None)
 
     def timeout_error(self, reason: str) -> CipherMQError:
-        """Return the error for a wait that has timed out, with the likely cause added to
-        `reason`."""
+        """Return the error for a timeout, whose message adds the likely cause to `reason`."""
         if self.paused.errors:
             return WaitTimeout(f"{reason}: {next(iter(self.paused.errors.values()))}")
         connected = self._parts.client.context.connection.current is not None
@@ -180,13 +188,12 @@ class ActiveRelay:
     # --- ending ---------------------------------------------------------------------------------
 
     def awaits_confirms(self) -> bool:
-        """Abandon the batches that the broker refuses for now. Return whether others are in
-        flight."""
+        """Abandon the batches that the broker refuses for now, and return whether any remain."""
         self._abandon(self._refused())
         return bool(self.in_flight)
 
     async def finish(self) -> None:
-        """Abandon the batches in flight, and commit the confirms and receipts that have come."""
+        """Abandon the batches in flight, and commit the confirmations and receipts so far."""
         self._abandon(list(self.in_flight.values()))
         await self.save_results()
 
@@ -199,7 +206,7 @@ class ActiveRelay:
     # --- a round --------------------------------------------------------------------------------
 
     async def work(self, *, awaited: bool) -> bool:
-        """Do one round of work, and return whether there was anything to send or to save.
+        """Do one iteration of the relay's work. Return whether anything was sent or saved.
 
         If `awaited` is set, a caller is waiting for the tables to be empty, so results are saved at
         once.
@@ -209,7 +216,7 @@ class ActiveRelay:
             if await self.tracker.notice_loss():
                 self.paused.until.clear()
                 await self._review()
-                while self.tracker.is_reviewing:  # lost messages must go before new ones
+                while self.tracker.is_reviewing:  # lost messages must be resent before new ones
                     await self._review()
             if self.tracker.awaited_by_keys:
                 await self.save_results()
@@ -219,8 +226,9 @@ class ActiveRelay:
         worked = await self._send_sealed()
         if may_query and not self.closing:
             if self.tracker.may_have_missed_loss:
-                # Don't seal yet. The broker may have lost its data, and on connecting the publisher
-                # would send a new batch ahead of the lost batches.
+                # Don't make new batches yet. The broker may have lost its data, which we can check
+                # only once we are connected. A batch made now would be sent on connecting, ahead of
+                # the lost batches.
                 await self._in_thread(self._rows.database.renew)
             elif self.polls.begin_query(self._loop.time()):
                 worked = await self._seal_waiting() or worked
@@ -235,16 +243,16 @@ class ActiveRelay:
 
     @property
     def is_idle(self) -> bool:
-        """Whether a round would find nothing to do, until a row is added or a review is due."""
+        """Whether the relay has nothing to do until a row is added or a receipt is overdue."""
         has_work = self.in_flight or self._confirmed or self._unsent or self.paused.until
         return not has_work and self.polls.is_idle(self._loop.time())
 
     async def _admit_retries(self) -> None:
-        """Let a few overdue and paused routes send again, unless the relay is behind.
+        """Let a few routes retry: those with overdue receipts, and those paused after an error.
 
-        Their rows are the oldest, and so are sent first. While other routes are still waiting for
-        their turn, retries are admitted only now and then, or they would pile up ahead of every new
-        message.
+        Their rows are the oldest, and so are sent first. If the relay is behind, and other routes
+        are still waiting to be served, retries are admitted only now and then. Otherwise they would
+        pile up ahead of every new message.
         """
         if self._rows.is_behind and self._rounds_behind < _ROUNDS_WITHOUT_RETRIES:
             self._rounds_behind += 1
@@ -263,10 +271,12 @@ class ActiveRelay:
         self.polls.expect_rows()  # the review may have marked rows for resending
 
     async def run_upkeep(self) -> bool:
-        """Make sure that no message depends on a key that may be deleted, or on a wrong clock's
-        time.
+        """Do the periodic maintenance of the Outbox's rows, if it is due.
 
-        Returns whether the relay must drop this object and start again from the tables.
+        This re-encrypts the rows that depend on an old key, which may be deleted, and corrects
+        times that were written while a clock was ahead.
+
+        Returns whether the relay must drop this object and reload its state from the tables.
         """
         self._latest_ms = max(self._latest_ms, now := now_ms())
         if self._latest_ms - now > limits.CLOCK_SKEW * 1000:
@@ -279,7 +289,7 @@ class ActiveRelay:
         if self._loop.time() < due and keys == self._upkeep[1]:
             return False
         reader = self._rows.reader
-        reader.skipped = {}  # so that any rows that are still skipped get logged again
+        reader.skipped = {}  # so that rows of another identity are logged again
         self.paused.errors.clear()
         confirmed_ms = self._parts.client.confirmed_now_ms()
         self._outdated_kept.clear()
@@ -298,10 +308,10 @@ class ActiveRelay:
         return any(row.is_stale for row in (*self.in_flight, *unsent))
 
     async def rewrite_kept(self) -> bool:
-        """Re-encrypt a few kept rows under the current key, and return whether there was work to
-        do.
+        """Re-encrypt a few of the payloads kept for `resend`. Return whether there were any to do.
 
-        Kept rows may be a whole week's messages, so sending can't wait until all are re-encrypted.
+        Those payloads may be a whole week's messages, so sending can't wait until all of them are
+        under the current key.
         """
         if not self._outdated_kept:
             return False
@@ -324,14 +334,17 @@ class ActiveRelay:
             )
 
     async def _expire_held(self) -> None:
-        """Fail the expired rows of blocked routes, which don't reach the expiry check at
-        sealing."""
+        """Mark the expired rows of paused or blocked routes as failed.
+
+        Expiry is normally checked when a row is put into a batch, but these rows don't get that
+        far.
+        """
         if self._loop.time() < self._expire_at:
             return
         self._expire_at = self._loop.time() + _EXPIRE_INTERVAL
         held = {*self.paused.until, *filter(self._is_held, {row.route for row in self.in_flight})}
         if held and self._parts.client.confirmed_now_ms():
-            await self.save_results()  # a confirmed or answered message must not fail as expired
+            await self.save_results()  # so that no confirmed or answered message fails as expired
             error = BatchExpired(_EXPIRED_HELD)
             if count := await self._in_thread(self._rows.expire, held, error):
                 self._written_at = self._loop.time()
@@ -339,13 +352,16 @@ class ActiveRelay:
                 self._fail(None, error, pause=False, messages=count)
 
     async def wipe_log_after(self, seconds: float) -> None:
-        """Wipe the database's log after `seconds` without a write. A wipe costs two disk syncs."""
+        """Empty the database's write-ahead log once nothing has been written for `seconds`.
+
+        We wait for such a pause because emptying the log costs two disk syncs.
+        """
         if self._written_at is not None and self._written_at + seconds <= self._loop.time():
             wiped = await self._in_thread(self._rows.database.wipe_log)
             self._written_at = None if wiped else self._loop.time()
 
     async def save_results(self) -> bool:
-        """Commit confirms, refusals and receipts. Returns whether there were any."""
+        """Commit the broker's confirmations and refusals, and the receipts. Return True if any."""
         if not (self._confirmed or self._failed or self.tracker.has_arrivals):
             return False
         await self._commit()
@@ -354,8 +370,9 @@ class ActiveRelay:
     async def _commit(
         self, sealed: Sequence[BatchToStore] = (), lost: Sequence[FailedRows] = ()
     ) -> list[SealedRow]:
-        """Commit these batches, together with the confirms, refusals and receipts that have
-        arrived.
+        """Commit the new batches in `sealed`, and mark the rows in `lost` as failed.
+
+        The confirmations, refusals and receipts that have arrived go into the same commit.
 
         Returns the rows of the newly sealed batches.
         """
@@ -372,12 +389,14 @@ class ActiveRelay:
             )
         del self._confirmed[: len(confirmed)], self._failed[: len(failed)]
         self._written_at = self._loop.time()
-        self.polls.expect_rows()  # a receipt or a failure may have released a key's next row
+        self.polls.expect_rows()  # a receipt or a failure may have unblocked an ordering key
         return rows
 
     async def _send_sealed(self) -> bool:
-        """Send the sealed batches that the window has capacity for. Returns whether there were
-        any."""
+        """Send stored batches, as far as the limit on unconfirmed batches allows.
+
+        Returns whether any were sent.
+        """
         sent = False
         for route, rows in list(self._unsent.items()):
             while rows and self._capacity(route) > 0 and not self.closing:
@@ -395,8 +414,9 @@ class ActiveRelay:
                 if refusal is not None and is_obsolete:
                     self._failed.append(FailedBatch(rows.pop(0), refusal))
                 elif is_v1(data):
-                    # Someone has replaced the batch with a 1.x message. The broker would accept
-                    # that unsigned message in this client's name, so don't send it.
+                    # Someone with access to the database has replaced the batch with a CipherMQ 1.x
+                    # message. Such a message has no signature, and the broker would accept it in
+                    # this client's name. So don't send it.
                     error = RowForged("a sealed batch was replaced in the database")
                     self._failed.append(FailedBatch(rows.pop(0), error))
                     self._fail(route, error, pause=False)
@@ -408,7 +428,7 @@ class ActiveRelay:
         return sent
 
     async def _query_waiting(self) -> list[WaitingMessages]:
-        """Read the next rows to seal, from the routes that have capacity for another batch."""
+        """Read the next rows to send, from the routes that may have another unconfirmed batch."""
         busy = (*(row.route for row in self.in_flight), *self.paused.until)
         capacity = {route: self._capacity(route) for route in busy}
         # A route with unsent batches gets no new ones, which would overtake them.
@@ -422,7 +442,7 @@ class ActiveRelay:
         return waiting
 
     async def _seal_waiting(self) -> bool:
-        """Seal the next messages, commit and send them. Returns whether there were any."""
+        """Put the next rows into batches, commit those, and send them. Return True if any."""
         waiting = await self._query_waiting()
         sealed: list[BatchToStore] = []
         lost: list[FailedRows] = []
@@ -473,9 +493,10 @@ class ActiveRelay:
         return all(ended.values()) and not (is_full or self._rows.is_behind)
 
     def _must_defer_error(self, waiting: WaitingMessages, sealed: list[BatchToStore]) -> bool:
-        """Return whether the error of these rows must wait until earlier batches are confirmed.
+        """Return whether reporting the error of these rows must wait for earlier batches.
 
-        Raising the error now would pause the route, and so hold up those earlier batches.
+        Raising the error pauses the route. So it must wait until the route's earlier batches are
+        confirmed, or it would hold them up.
         """
         if waiting.error is None or isinstance(waiting.error, _UNSEALABLE):
             return False
@@ -487,10 +508,11 @@ class ActiveRelay:
         waiting: WaitingMessages,
         streams: dict[int, tuple[RouteStream, bool]],
     ) -> BatchToStore | None:
-        """Seal a batch, or return None if it must wait.
+        """Encrypt and sign the `waiting` rows as one batch, or return None if they must wait.
 
-        For each route, `streams` has the stream as the earlier batches of this commit leave it, and
-        whether some of the stream's numbers await a confirm. This method updates `streams`.
+        `streams` has each route's sequence numbering, as the earlier batches of this commit have
+        left it, and whether some numbered batches are still unconfirmed. This method updates
+        `streams`.
         """
         if waiting.error is not None:
             raise waiting.error
@@ -506,8 +528,9 @@ class ActiveRelay:
                 confirmed = self._confirmed.copy()
                 streams[number] = await self._in_thread(self._rows.stream, number, confirmed)
             stream, unconfirmed = streams[number]
-            # A receiver notices the loss of a batch only if a later batch names it as confirmed.
-            # This may be the last batch for a long time, so wait for the earlier confirms.
+            # Each batch tells the receiver which earlier numbers the broker has confirmed, and only
+            # that lets the receiver notice a lost batch. This may be the last batch for a long
+            # time, so wait until the earlier ones are confirmed.
             if numbered and unconfirmed and waiting.is_last:
                 return None
         route = self._rows.routes[number]
@@ -577,7 +600,7 @@ class ActiveRelay:
                 self._parts.publisher.abandon(batch, AfterRefusal("an earlier batch was refused"))
 
     def _refused(self) -> list[InFlightBatch]:
-        """Return the batches that the broker refuses for now, except any that are being resent."""
+        """Return the batches that the broker refuses for now, unless a retry is in flight."""
         refused = set(filter(self._parts.publisher.refusal, self._streams.values()))
         return [
             batch for batch in self.in_flight.values() if not batch.sent and batch.stream in refused
@@ -594,7 +617,8 @@ class ActiveRelay:
             return
         database = self._rows.database
         waiting: set[int | None] = {*self.paused.until, *(row.route for row in self.in_flight)}
-        # Without a connection no rows are sealed, so a stall shows only in the waiting rows.
+        # Without a connection no batches are made, so none is in flight. We then detect the stall
+        # from the waiting rows, and `None` stands for their routes.
         if self._parts.client.context.connection.current is None:
             has_rows = query(f"SELECT 1 WHERE {self._rows.keys.has_rows}")
             if await self._in_thread(database.read, has_rows):
@@ -623,7 +647,7 @@ class ActiveRelay:
         if not self._parts.retries_forever:
             self.error = self.error or error
         if pause and route is not None and not self.paused.pause(route, error, self._loop.time()):
-            return  # this error was already logged since the last upkeep
+            return  # this error was already logged since the last `run_upkeep`
         self._parts.wake()  # other routes may wait behind this one
         known = None if route is None else self._rows.routes.get(route)
         _log.warning(
@@ -639,7 +663,7 @@ class ActiveRelay:
 
 @contextmanager
 def _rewriting() -> Iterator[None]:
-    """Log and suppress a failure to re-encrypt rows. The next upkeep tries those rows again."""
+    """Log and suppress a failure to re-encrypt rows. `run_upkeep` tries those rows again later."""
     try:
         yield
     except StoreError:
@@ -649,9 +673,10 @@ def _rewriting() -> Iterator[None]:
 
 
 def takes_numbers(sealer: Sealer, waiting: WaitingMessages) -> bool:
-    """Return whether these rows get sequence numbers now.
+    """Return whether these rows get sequence numbers now, with which receivers notice gaps.
 
-    Messages with an expiry or a delay get none, because even an honest broker drops or delays them.
+    Messages with an expiry or a delay get none, because even an honest broker drops or delays them,
+    which would look like a loss. A resent row keeps the numbers that it has.
     """
     first = waiting.rows[0]
     wanted = first.receipts or sealer.numbers
@@ -666,10 +691,12 @@ async def seal_rows(
     token: str,
     keys: list[ReceiverKey] | None = None,
 ) -> BatchToStore:
-    """Seal rows as the next batch of `stream`, which is None if they need neither ids nor numbers.
+    """Encrypt and sign the `waiting` rows as the next batch of their route.
 
-    `token` names the queue for receipts. `keys` are the readers' keys, by default those of all the
-    route's receivers. The returned batch may contain only the first row.
+    `stream` is the route's sequence numbering, or None if the rows need neither their own ids nor
+    numbers. `token` is the random part of the name of the queue for receipts. `keys` are the public
+    keys to encrypt to, by default those of all the route's receivers. The returned batch may
+    contain only the first row.
     """
     keys, rows = keys or await sealer.keys(route.to), waiting.rows
     if stream is None:
@@ -681,7 +708,7 @@ async def seal_rows(
     for row in rows:
         runs.append(Run(row.id, row.count, following if numbered else row.first, row.skip))
         following += row.count * numbered
-    if not waiting.encrypted:  # messages of plaintext rows take their ids from the batch
+    if not waiting.encrypted:  # the messages of unencrypted rows get their ids from the batch
         runs = [Run(b"", waiting.messages, stream.next)]
     _, receipts, again = rows[0].kind
     numbering = Numbering(
@@ -694,8 +721,9 @@ async def seal_rows(
             waiting, sealed.data, firsts, stream.next, stream._replace(next=following)
         )
     if waiting.encrypted:
-        # The first message leaves no space for the numbering header. So seal the first row alone,
-        # with the row's id as the batch id, which preserves its messages' ids.
+        # The first message's headers leave no space for the header that carries the rows' ids and
+        # numbers. So seal the first row alone, with the row's id as the batch id, which preserves
+        # its messages' ids.
         waiting = waiting._replace(rows=rows[:1])
         sealed = await sealer.seal(
             waiting.body(), route, keys, waiting.expires_ms, batch_id=rows[0].id

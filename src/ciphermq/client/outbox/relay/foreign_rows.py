@@ -1,8 +1,8 @@
-"""Rows that another identity has added: an identity with another name, or of another deployment.
+"""Handles *foreign* rows: those added by an identity with another name, or of another deployment.
 
 Such rows appear when a database outlives a test's broker or a deleted ``./ciphermq``. A relay may
-skip them, because there is no order between two senders' messages. It never fails them, because the
-relay itself may be the one that runs with the wrong identity.
+skip them, because there is no order between two senders' messages. It never marks them as failed,
+because the relay itself may be the one that runs with the wrong identity.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from ciphermq.protocol import bitmap, envelope
 
 
 def is_foreign(sealed_key: bytes, identity: Identity) -> bool:
-    """Return whether a data key claims to belong to another identity.
+    """Return whether a stored row encryption key claims to belong to another identity.
 
     The key's signature is not checked, because whoever can forge the claim can also delete the
     rows.
@@ -36,20 +36,22 @@ def is_foreign(sealed_key: bytes, identity: Identity) -> bool:
         if not identity.keys.is_stored(header.receivers[0].key_id):
             identity.verifier.check_signer(parsed.chain, header.created_ms, now_ms())
     except CipherMQError as error:
-        # Subclasses of `UntrustedSender` concern certificates of our own CA, which are not foreign.
+        # A subclass of `UntrustedSender` means that our own CA issued the certificate, so the key
+        # is not another deployment's.
         return type(error) is UntrustedSender
     return False
 
 
 def not_among(parameter: int) -> str:
-    """Return the SQL condition that a row's data key is not in the array parameter with this
-    number.
+    """Return the SQL condition that a row's `data_key` is not in an array.
+
+    The array is the statement's parameter with the number `parameter`.
     """
     return f"(data_key IS NULL OR NOT (data_key = ANY (${parameter:d}::bytea[])))"
 
 
 def keys_in(identity: Identity, table: str = "ciphermq_outbox_waiting") -> Operation[list[bytes]]:
-    """Return the ids of the foreign data keys that a table's rows use."""
+    """Return the ids of other identities' encryption keys that the rows of `table` use."""
     rows = yield Sql(
         f"SELECT id, sealed FROM ciphermq_outbox_key WHERE id IN (SELECT data_key FROM {table})"
     )
@@ -57,7 +59,7 @@ def keys_in(identity: Identity, table: str = "ciphermq_outbox_waiting") -> Opera
 
 
 def routes_of(seqs: list[int], identity: Identity) -> Operation[set[int]]:
-    """Return the routes of the foreign rows among `seqs`."""
+    """Return the routes of the rows among `seqs` that another identity has added."""
     rows = yield Sql(
         "SELECT DISTINCT route, sealed FROM ciphermq_outbox_waiting w JOIN ciphermq_outbox_key k"
         " ON k.id = data_key WHERE w.seq = ANY ($1::bigint[])",
@@ -67,10 +69,10 @@ def routes_of(seqs: list[int], identity: Identity) -> Operation[set[int]]:
 
 
 def mark_unsent(key_id: bytes) -> Operation[None]:
-    """Mark the rows under this data key as not sent.
+    """Mark the rows that are encrypted with another identity's key `key_id` as not sent.
 
-    The relay probes a silent destination by resending its oldest sent row. A skipped row is never
-    resent, so it must not be chosen as the probe.
+    If a destination returns no receipts, the relay tests it by resending its oldest sent row. This
+    relay can't resend another identity's rows, so none of them must count as sent.
     """
     yield Sql(
         "UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 0"
@@ -80,9 +82,9 @@ def mark_unsent(key_id: bytes) -> Operation[None]:
 
 
 def find(identity: Identity) -> Operation[dict[str, dict[bytes, int]]]:
-    """Find the foreign rows that are waiting, have failed or were rejected.
+    """Find the rows of other identities that are waiting, have failed or were rejected.
 
-    Returns, for each owner that a data key names, the message count of each row by its id.
+    Returns a dict by identity name. Each value maps a row's id to its number of messages.
     """
     tables = ["ciphermq_outbox_waiting"]
     if (yield from failed_payloads.has_table()):
@@ -107,7 +109,7 @@ def find(identity: Identity) -> Operation[dict[str, dict[bytes, int]]]:
 
 
 def cancel(store: OutboxStore[Any], rows: dict[bytes, int]) -> int:
-    """Cancel one owner's rows, as returned by `find`. Return the number of cancelled messages."""
+    """Cancel one identity's rows, as `find` returns them. Return the number of messages."""
     cancelled = 0
     write = store.bulk_writer()
     for some in key_order.pages(list(rows)):
@@ -117,8 +119,10 @@ def cancel(store: OutboxStore[Any], rows: dict[bytes, int]) -> int:
 
 
 def hold_others(keys: list[bytes]) -> Operation[bool]:
-    """Return whether a row under one of these data keys shares its order key with a held row under
-    another data key.
+    """Return whether other identities' rows may be blocking messages of ours.
+
+    That is so if a row that is encrypted with one of `keys` has the same ordering key as a blocked
+    row that is not.
     """
     if not (keys and (yield from key_order.has_table())):
         return False

@@ -38,15 +38,20 @@ FAMILIES: Final = (
 )
 
 _COUNT_INTERVAL: Final = 1.0
-"""Requests within this many seconds share one count, because the endpoint needs no login."""
+"""Requests within this many seconds share one count of the messages. The endpoint needs no login,
+so anybody could otherwise overload the database through it.
+"""
 _COUNT_TIMEOUT: Final = 3.0
 
 _REJECTED_PER_SECOND: Final = 5
-"""How many rejected messages a second scrapes may read, on average. Counting one takes several
-look-ups, and they are kept for a week. So the more there are, the longer their count is reused.
+"""How many rejected messages the metrics may read per second, on average. Counting one takes
+several look-ups, and they are kept for a week. So the more there are, the longer their count is
+reused.
 """
 _LONGEST_REUSE: Final = 300.0
-"""The most seconds for which that count is reused, so that a repair shows in the metric."""
+"""The most seconds for which the count of rejected messages is reused, so that the metric soon
+shows when an operator has dealt with them.
+"""
 
 
 class MonitoredRelay(Protocol):
@@ -78,8 +83,9 @@ class RelayMonitor:
         self._recount_rejected_at = -math.inf
 
     def why_not_ready(self) -> str | None:
-        """Return why the relay is not ready, or None if it reaches its database and its broker. A
-        standby can be ready too.
+        """Return why the relay is not ready, or None if it reaches its database and its broker.
+
+        A standby relay can be ready too.
         """
         if self.relay is None:
             return "the broker is not connected"

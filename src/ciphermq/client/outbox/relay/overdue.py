@@ -1,6 +1,6 @@
-"""Finds the rows whose receipts are overdue, and marks them for resending or fails them.
+"""Finds the rows whose receipts are overdue, and marks them for resending or as failed.
 
-These are operations for both databases. `resending` explains the rules.
+These operations work in both SQLite and PostgreSQL. The module `resending` explains the rules.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt
 # ruff: noqa: S608 - only numbers are put into statements
 
 KEY_PROBES: Final = 8  # limit
-"""How many more messages a relay resends in each `resend_after`, besides the oldest, to a silent
-destination that has messages with keys. A receiver that is down gets no more copies than these.
+"""If a destination returns no receipts, the relay resends its oldest message once in each
+`resend_after`, as a probe. If the destination has messages with ordering keys, the relay resends up
+to this many further messages too. A receiver that is down gets no more duplicates than these.
 """
 
 _OWED: Final = in_index("receipts = 1")
@@ -30,7 +31,10 @@ _IS_SENT: Final = as_filter("again_ms > 0")
 
 
 def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation[list[int]]:
-    """Return the routes in which `review` would change something, using one statement for all."""
+    """Return the routes that have overdue or expired rows, which `review` would then change.
+
+    One statement checks all routes.
+    """
     values = ", ".join(
         f"({numbers((route, max(1, each.reached_ms), each.silent))})"
         for route, each in evidence.items()
@@ -52,13 +56,15 @@ def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation
 def review(
     route: int, evidence: Evidence, policy: Receipts, now_ms: int
 ) -> Operation[list[tuple[int, CipherMQError]]]:
-    """Mark a route's overdue rows for resending, as `resending` explains.
+    """Mark a route's rows whose receipts are overdue for resending. See the module `resending`.
 
     Rows that have expired or have used up their attempts fail instead. Returns the number of failed
     messages for each error.
     """
     sent = f"route = {route:d} AND again_ms > 0"
-    # After the broker has lost its data, rows have `sent_ms` 0, and must count as overtaken.
+    # A row counts as lost if the receiver has answered batches that were sent after it. When the
+    # broker has lost its data, rows get `sent_ms` 0. They must count as lost even without any such
+    # answer, so the bound is at least 1.
     reached_ms = max(1, evidence.reached_ms)
     lost = f"{sent} AND sent_ms < {reached_ms:d} AND again_ms <= {now_ms:d}"
     expired: CipherMQError = BatchExpired(EXPIRED_AFTER_SENDING)
@@ -97,9 +103,10 @@ def review(
 
 
 def further_probes(silent: Sequence[int], policy: Receipts, now_ms: int) -> Operation[list[int]]:
-    """Return extra rows to resend as probes, for each silent route that has messages with keys.
+    """Return extra rows to resend on the `silent` routes, which return no receipts.
 
-    These are the route's overdue rows that were sent longest ago.
+    Only routes that have messages with ordering keys get such probes. They are the route's overdue
+    rows that were sent longest ago.
     """
     routes = yield Sql(
         "SELECT DISTINCT id FROM ciphermq_outbox_route r WHERE id = ANY ($1::bigint[]) AND"
@@ -130,8 +137,9 @@ def send_again(seqs: list[int]) -> Operation[None]:
 
 
 def use_store(store_id: str, *, lost: bool) -> Operation[None]:
-    """Record the id of the broker's store. If the former store was `lost`, all messages that await
-    a receipt become due for resending at once.
+    """Record the broker's store id, which changes when the broker loses its data.
+
+    With `lost`, all messages that await a receipt become due for resending at once.
     """
     yield Sql("UPDATE ciphermq_outbox_relay SET store = $1::text", store_id)
     if lost:
@@ -141,8 +149,8 @@ def use_store(store_id: str, *, lost: bool) -> Operation[None]:
 def reset_future_times(now_ms: int) -> Operation[None]:
     """Correct the times that were written while a clock was ahead.
 
-    Otherwise such a row would not be resent before that future date, although its receiver may have
-    refused it as too new.
+    Otherwise a row that was sent with such a time would not be resent before that future date,
+    although its receiver may have refused it for being dated in the future.
     """
     future_ms = now_ms + limits.CLOCK_SKEW * 1000
     yield Sql(

@@ -1,8 +1,9 @@
-"""Decides when a relay retries the routes whose batches could not be sent.
+"""Decides when a relay retries the routes (destinations) whose batches could not be sent.
 
-A retry costs statements and a request, during which other routes wait. So routes are resumed one at
-a time, however many have failed. Each route that then succeeds lets two more resume at once. All
-routes therefore recover quickly from a common cause, such as a broker's outage.
+A retry costs database statements and a request to the broker, during which other routes wait. So
+routes are resumed one at a time, however many have failed. Each route that then succeeds lets two
+more resume at once. All routes therefore recover quickly from a common cause, such as a broker's
+outage.
 """
 
 from __future__ import annotations
@@ -38,8 +39,11 @@ class PausedRoutes:
         return former is None or former.code != error.code
 
     def confirmed(self, route: int) -> None:
-        """Note a confirm on this route. If the route has recovered by that, let two others
-        resume."""
+        """Note that the broker has confirmed a batch of this route.
+
+        If the route had failed before, it has now recovered, and two more routes may resume at
+        once.
+        """
         if route not in self.until and self.errors.pop(route, None) is not None:
             self._credit += 2
 

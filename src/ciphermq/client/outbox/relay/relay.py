@@ -7,10 +7,10 @@
 Several batches share a commit. Confirmed batches are deleted with the next commit. After a crash
 before that commit they are sent again, and the broker deduplicates them.
 
-If several relays run, one is active. Each of its commits fails if another relay has taken over, and
-it sends only what it has committed. So a relay that has frozen can at worst repeat bytes that its
-successor also sends. A relay that loses its lease, or doesn't learn the outcome of a commit, drops
-its `ActiveRelay` and starts again from the tables.
+If several relays run, one is active. Only that one sends. Each of its commits fails if another
+relay has taken over, and it sends only what it has committed. So a relay that has frozen can at
+worst repeat bytes that its successor also sends. A relay that loses its lease, or doesn't learn the
+outcome of a commit, drops its `ActiveRelay` and reloads its state from the tables.
 
 The database work has its own thread and its own connection, because it waits for locks and disks.
 It must not block the event loop, in which the application may have an open transaction to finish.
@@ -48,20 +48,24 @@ from ciphermq.errors import (
 )
 
 OUTBOX_HOLD: Final = 10.0  # limit
-"""How long a relay that retries forever waits before it tries a refused receiver, key or exchange
-again.
+"""If a receiver's key or an exchange is refused, a relay that retries forever waits this long
+before it tries again.
 
-A person has to correct the cause.
+The wait is long because a person has to correct the cause.
 """
 
 OUTBOX_WIPE: Final = 1.0  # limit
-"""How long a relay is idle before it removes sent messages from the Outbox's log."""
+"""How long a relay must be idle before it empties SQLite's write-ahead log, which may still hold
+sent messages.
+"""
 
 OUTBOX_STANDBY: Final = 1.0  # limit
 """How often a relay tries to become the active one, or to reach PostgreSQL again."""
 
 OUTBOX_GIVE_UP: Final = 60.0  # limit
-"""How long `Relay.run` retries after an error that needs a person, before it raises the error."""
+"""How long `Relay.run` retries after an error that only a person can fix, before it raises the
+error.
+"""
 
 _RELEASE_TIMEOUT: Final = 5.0
 """How long a cancelled close still waits for the database's thread, which may hang."""
@@ -73,11 +77,12 @@ _log = get_logger("client")
 
 
 class Relay:
-    """Seals the messages of an Outbox, and sends them in order until they are confirmed.
+    """Encrypts the messages of an Outbox, and sends them in order until they are confirmed.
 
     `Client.relay` makes a relay, which works in the background while its block runs. At the end of
-    the block it waits up to the client's `close_timeout` for the batches in flight, and the rest
-    stays in the Outbox. An error that has ended the relay is raised there.
+    the block it waits up to the client's `close_timeout` for the batches in flight, and the
+    remaining messages stay in the Outbox. If an error has ended the relay, it is raised at the end
+    of the block.
 
     Attributes:
         confirmed: The number of messages that the broker has confirmed since the relay began. One
@@ -124,15 +129,16 @@ class Relay:
         self._changed = asyncio.Event()
         self._must_poll_once = False
         self._has_lingered = False
-        """Whether the last round began too early to look for rows."""
+        """Whether the loop's last iteration skipped the query for rows, to let more accumulate."""
         self._round = 0
         self._waiters: list[tuple[int, asyncio.Future[CipherMQError | None]]] = []
-        """The pending calls of `drained`. Each waits for a round, from the given number on, that
-        ends with empty tables. Its future then gets the error of a skipped row, or None.
+        """The pending calls of `drained`, each as (iteration number, future). A call waits until an
+        iteration of the loop with at least that number ends with empty tables. Its future then gets
+        None, or an error if another identity's rows remain.
         """
         self._task: asyncio.Task[None] | None = None
         self._store_error: StoreError | None = None
-        """The database's latest error, or None once a round has succeeded."""
+        """The database's latest error, or None once an iteration of the loop has succeeded."""
         self._stopped = asyncio.Event()
         self._closing = False
         self._parts = RelayParts(
@@ -153,14 +159,12 @@ class Relay:
 
     @property
     def active(self) -> bool:
-        """Whether this relay is the one that sends. If not, it waits for the active relay to
-        end."""
+        """Whether this relay is sending. If not, it waits until the Outbox's active relay ends."""
         return self._active is not None
 
     @property
     def ignored_receipts(self) -> int:
-        """The number of receipts that were forged, or whose signer was not entitled to give
-        them."""
+        """The number of receipts that were ignored as forged, or as signed by the wrong client."""
         return self._ignored + (self._active.tracker.ignored if self._active else 0)
 
     @property
@@ -172,10 +176,11 @@ class Relay:
         return self._active.refusal if self._active else None
 
     async def run(self, *, http: str | None = None) -> None:
-        """Relay until SIGTERM, Ctrl-C or `stop`, and then hand over to another relay.
+        """Send messages until SIGTERM, Ctrl-C or `stop`, and then let another relay take over.
 
-        Call it instead of entering the relay's block. It waits while the database or the broker is
-        unavailable. It handles the signals only in the main thread.
+        Call this method instead of using the relay in a `with` block. It waits while the database
+        or the broker is unavailable. The signals are handled only if it is called in the main
+        thread.
 
         Args:
             http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
@@ -220,13 +225,13 @@ class Relay:
         For messages that ask for receipts, it waits for the receipts instead of the confirms.
 
         Args:
-            limit: How long to wait. None: forever.
+            limit: How long to wait, or None to wait forever.
 
         Raises:
             WaitTimeout: `limit` has passed.
             Refused: `limit` has passed because of this refusal, or a relay that is not `patient`
                 was refused.
-            IdentityError: Only messages are left that another identity has added.
+            IdentityError: The only remaining messages were added by another identity.
             CipherMQError: Another error stopped a message of a relay that is not `patient`.
             UsageError: The relay's block has not been entered.
 
@@ -237,8 +242,8 @@ class Relay:
             raise UsageError("the relay has not started: use it as `async with`")
         limit = arguments.optional_seconds("limit", limit)
         empty: asyncio.Future[CipherMQError | None] = self._loop.create_future()
-        # Wait for the next round, because the current round may have read the tables before the
-        # last message was added.
+        # Wait for the loop's next iteration, because the current one may have read the tables
+        # before the last message was added.
         self._waiters.append((self._round + 1, empty))
         self._changed.set()
         await asyncio.wait((empty, self._task), timeout=limit, return_when=asyncio.FIRST_COMPLETED)
@@ -280,7 +285,7 @@ class Relay:
         return self._task
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        """Stop sealing, wait up to `close_timeout` for confirms, and save them.
+        """Make no more batches, wait up to `close_timeout` for confirmations, and save those.
 
         All other messages stay in the Outbox, including those that the broker refuses for now.
         """
@@ -316,7 +321,8 @@ class Relay:
             try:
                 await asyncio.shield(closed)
             except asyncio.CancelledError:
-                # Wait for the lock's release, because the caller may start the next relay at once.
+                # Wait until the relay's lock is released, because the caller may start the next
+                # relay at once.
                 await asyncio.wait((closed,), timeout=_RELEASE_TIMEOUT)
                 raise
 
@@ -333,7 +339,7 @@ class Relay:
     async def _supervise(self, task: asyncio.Task[None]) -> None:
         """Wait for `stop` or for the task to end.
 
-        Raises an error that needs a person's help once it has lasted for `OUTBOX_GIVE_UP`.
+        Raises an error that only a person can fix, once it has lasted for `OUTBOX_GIVE_UP`.
         """
         task.add_done_callback(lambda _: self._stopped.set())
         healthy_at = self._loop.time()
@@ -373,9 +379,7 @@ class Relay:
     # --- being the active relay -----------------------------------------------------------------
 
     async def _begin(self) -> None:
-        """Become the active relay, unless another is, and load the state that the last one
-        committed.
-        """
+        """Become the active relay unless another one is, and load the state from the tables."""
         resumes = self._database.deposed and isinstance(self._database, SqliteRelayDatabase)
         if (state := await self._in_thread(self._rows.begin)) is not None:
             self._active = ActiveRelay(self._parts, state)
@@ -434,7 +438,7 @@ class Relay:
             await _wait_for(self._changed, active.polls.pause(self._loop.time()))
 
     async def _prepare_sleep(self, active: ActiveRelay) -> float:
-        """Return the longest time to sleep, or 0 if the relay must poll instead."""
+        """Return how long the relay may sleep until a commit wakes it, or 0 if it must poll."""
         is_dense = self._has_lingered or active.polls.is_dense(self._loop.time())
         if self._closing or self._changed.is_set() or is_dense:
             return 0
@@ -451,14 +455,15 @@ class Relay:
         if (active := self._active) is None:
             return
         active.polls.expect_rows()
-        # If the relay is already woken or is lingering, it will query soon anyway. Skipping the
-        # call then saves a busy application from waking the event loop for each commit.
+        # If the relay is already woken, or is pausing briefly to let rows accumulate, it will query
+        # soon anyway. Skipping the call then saves a busy application from waking the event loop
+        # for each commit.
         if not (self._changed.is_set() or active.polls.lingers(self._loop.time())):
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._changed.set)
 
     async def _work(self) -> bool:
-        """Do one round. Returns whether the next should follow at once."""
+        """Do one iteration of the relay's loop. Return whether the next should follow at once."""
         if self._active is None and not self._closing:
             await self._begin()
         if (active := self._active) is not None:
@@ -484,24 +489,23 @@ class Relay:
         if not self._database.active:
             await self._end()
         if self._database.deposed:
-            # In SQLite, each of the application's own migrations looks like a restore, so this
-            # event is normal there.
+            # In SQLite, any change of the schema makes the relay reload its state, in case it was a
+            # restore. The application's own migrations do that too, so this event is normal there.
             log = _log.debug if isinstance(self._database, SqliteRelayDatabase) else _log.warning
             log("this process stops sending the Outbox's messages for now", reason=str(error))
         elif not self._parts.retries_forever or self._closing:
             raise error
         else:
             self._store_error = error
-            # A handler that is stopped at a breakpoint holds SQLite's write lock, which is not a
-            # fault. Any other failure is still logged, at the first attempt after the debugger
-            # continues.
+            # While a debugger has stopped a handler at a breakpoint, that handler holds SQLite's
+            # write lock, which is not a fault. So we log no error then. A real failure is still
+            # logged, at the first attempt after the debugger continues.
             log = _log.debug if debugger.is_stopped() else _log.error
             log("the outbox can't be used for now", reason=str(error))
             await _wait_for(self._changed, OUTBOX_STANDBY if error.temporary else OUTBOX_HOLD)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """Log the error that has ended the task, because no caller may be waiting for this
-        relay."""
+        """Log the error that has ended the relay's task, since no caller may be waiting for it."""
         if (
             self._parts.retries_forever
             and not task.cancelled()
@@ -516,10 +520,10 @@ class Relay:
             )
 
     async def _check_drained(self) -> None:
-        """After a round without work, wake the callers of `drained` if the Outbox is empty.
+        """After an iteration without work, wake the callers of `drained` if the Outbox is empty.
 
-        A round also has no work when the window is full or a key is missing. So only the tables
-        show whether messages are unconfirmed.
+        An iteration also finds no work when too many batches are unconfirmed, or a receiver's key
+        is missing. So only the tables show whether messages remain.
         """
         if self._active is not None:
             await self._active.wipe_log_after(OUTBOX_WIPE)
@@ -532,7 +536,7 @@ class Relay:
 
     def _wake_waiters(self, skipped: CipherMQError | None) -> None:
         if self._active is not None and self._active.error is not None:
-            return  # a batch failed in this round, and `drained` must raise that error
+            return  # a batch has just failed, and `drained` must raise that error
         for number, waiter in self._waiters:
             if number <= self._round and not waiter.done():
                 waiter.set_result(skipped)

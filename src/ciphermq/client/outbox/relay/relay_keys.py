@@ -1,5 +1,4 @@
-"""Decides when a relay runs the operations of `key_order`, which keep each key's messages in
-order."""
+"""Decides when a relay runs the operations of `key_order`, which implement ordering keys."""
 
 from __future__ import annotations
 
@@ -16,8 +15,10 @@ from ciphermq.client.outbox.retained import kept_payloads
 from ciphermq.client.outbox.store import RelayDatabase
 
 OUTBOX_KEY_CHECK: Final = 5.0  # limit
-"""How often a relay checks some keys for messages that a process of an earlier release has ended.
-A relay that has just become active checks all keys without a pause."""
+"""A process of an earlier release can end a message without unblocking its ordering key. This is
+how often a relay checks another page of keys for that. A relay that has just become active checks
+all keys without a pause.
+"""
 
 _HAS_ROWS: Final = (
     "(SELECT route FROM ciphermq_outbox_waiting WHERE again_ms = 0 ORDER BY route LIMIT 1)"
@@ -28,7 +29,7 @@ _log = get_logger("client")
 
 
 class RelayKeys:
-    """The active relay's state for order by key. One thread uses it, and each call may block."""
+    """The active relay's state for ordering keys. One thread uses it, and each call may block."""
 
     def __init__(self, database: RelayDatabase) -> None:
         self.has_table = False
@@ -38,28 +39,35 @@ class RelayKeys:
         self._keeps = False
         self._check_at = -math.inf
         self._checked = b""
-        """The digest up to which the current pass has checked the keys."""
+        """The hash of the last ordering key that the current pass has checked."""
         self._checked_hold = 0
-        """The `seq` up to which the current pass has checked the holds."""
+        """The `seq` of the last entry that the current pass has checked for leftover holds. See the
+        module `key_holds`.
+        """
         self._unchecked = {"keys", "holds"}
-        """The checks that have not yet finished their first pass."""
+        """The checks that have not yet gone through their whole table once since this relay became
+        active.
+        """
 
     @property
     def _is_first_pass(self) -> bool:
         return bool(self._unchecked)
 
     def find_tables(self) -> Operation[None]:
-        """Look for the tables, which a migration may add at any time."""
+        """Check whether the optional tables exist, since a migration may add them at any time."""
         self.has_table = yield from key_order.has_table()
         self._keeps = self.has_table and (yield from kept_payloads.has_table())
 
     @property
     def has_rows(self) -> str:
-        """The SQL condition that `routes_to_send` would find or release a row."""
+        """The SQL condition that there is a row to send, or a new row with an ordering key."""
         return f"{_HAS_ROWS} OR {key_order.HAS_NEW}" if self.has_table else _HAS_ROWS
 
     def routes_to_send(self) -> list[int]:
-        """Release the rows whose turn has come, and find the routes with rows to be sealed."""
+        """Release the rows that are now first in their ordering keys.
+
+        Returns the routes that have rows to send.
+        """
         database = self._database
         if self._is_first_pass or clock.source.monotonic() >= self._check_at:
             self._check()
@@ -72,13 +80,18 @@ class RelayKeys:
         return routes
 
     def answered(self, bases: Sequence[bytes], routes: Iterable[int] = ()) -> Operation[None]:
-        """Release the keys of the messages that receipts have named. With `routes`, the receipts
-        concern only the copies on those routes."""
+        """Unblock the ordering keys of the messages `bases`, for which receipts have come.
+
+        With `routes`, the receipts concern only the messages' rows on those routes.
+        """
         if self.has_table:
             yield from key_order.advance(bases, keeps=self._keeps, routes=routes)
 
     def warn_if_unusable(self) -> None:
-        """Log that rows stay held, if another role has added them. This may read all rows."""
+        """Log an error if rows with ordering keys wait, but this role can't use the order table.
+
+        Another database role may have added such rows. This check may read all rows.
+        """
         held = f"SELECT 1 FROM ciphermq_outbox_waiting WHERE receipts >= {key_order.HELD} LIMIT 1"  # noqa: S608
         if not self.has_table and self._database.read(query(held)):
             _log.error("the relay can't send messages with a key", reason=key_order.NOT_MIGRATED)

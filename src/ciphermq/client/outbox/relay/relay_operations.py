@@ -5,19 +5,21 @@
     waiting  a row for each `add`, with up to a batch of messages
              id, data_key   NULL in a row of plaintext, which is deleted when it is sealed
              unsettled      the bitmap of its messages that are neither answered nor failed
-             again_ms       0: to be sealed; -1: its batch awaits a confirm; -2: held for its key;
+             again_ms       0: to be sealed; -1: its batch awaits the broker's confirmation;
+                            -2: it waits for an earlier message with the same ordering key;
                             otherwise it awaits a receipt, and may be sent again from this time on
              sent_ms        when it last entered its queue, if it awaits a receipt
     sealed   batches that are not confirmed; `kept` lists their encrypted rows
     retained the rows of failed messages: see `failed_payloads`
     kept     the rows of messages that have their receipts: see `kept_payloads`
-    order    the keys of messages: see `key_order`
-    stream   a route's numbers. Those from `since` on are confirmed, up to the first in `sealed`
+    order    the ordering keys of messages: see `key_order`
+    stream   the sequence numbers of a route (a destination). The numbers from `since` on are
+             confirmed, up to the first one that a batch in `sealed` has
              dropped        the ranges among them that were skipped, or whose batches were deleted
                             without a confirm
 
 The relay tracks each row's state separately, and never remembers a position in the table, because a
-transaction can commit a lower `seq` long after a higher one.
+slow transaction can commit a row with a lower `seq` long after a higher one was read.
 """
 
 from __future__ import annotations
@@ -57,21 +59,26 @@ from ciphermq.protocol.spans import Spans
 # ruff: noqa: S608 - only numbers are put into statements
 
 RESEAL_AFTER: Final = limits.DAY  # limit
-"""How long an encrypted Outbox retries the same sealed bytes. Then it seals their messages again,
-since their receiver may have deleted its former key."""
+"""How long an encrypted Outbox keeps resending the same bytes of an unconfirmed batch. After that,
+it encrypts the messages anew, since their receiver may have deleted the key that they were
+encrypted to.
+"""
 
 _FEW_ROUTES: Final = 64
-"""While more routes than this are left in the list of routes with messages, the list is not read
-again. Reading a long list for each commit would take quadratic time.
+"""The relay reads the list of routes that have messages, and works through it. While more routes
+than this are left, it doesn't read the list again. Reading a long list for each commit would take
+quadratic time.
 """
 
 _NUMBERS_PER_MS: Final = 1000
-"""An upper bound on how many numbers a stream uses in a millisecond, on average.
+"""An upper bound on how many sequence numbers a route's messages use in a millisecond, on average.
 
-After a restore, a number that is used twice would hide a gap. So a stream then continues at the
-number that this rate gives for the stream's age. Starting a new stream would not work, because its
-batches could not reveal the loss of the old stream's last batches. Each skip uses one of a batch's
-`MAX_CONFIRMED` ranges, so a relay skips only if there may have been a restore.
+After the database is restored from a backup, the relay doesn't know which numbers it has used, and
+a number that is used twice would hide a lost message. So the numbering continues at the number that
+this rate gives for the sequence's age. Starting a new sequence would not work, because its batches
+could not reveal the loss of the old sequence's last batches. Each such skip uses one of the
+`MAX_CONFIRMED` ranges that a batch can report, so a relay skips only if there may have been a
+restore.
 """
 
 _RANGES: Final = re.compile(r"([0-9]{1,18}, [0-9]{1,18}(, |\Z))*")
@@ -80,7 +87,8 @@ _DELETE_SEALED: Final = "DELETE FROM ciphermq_outbox_sealed WHERE seq = ANY ($1:
 _DELETE_ROWS: Final = "DELETE FROM ciphermq_outbox_waiting WHERE seq = ANY ($1::bigint[])"
 _NOTE_SENT: Final = (
     "UPDATE ciphermq_outbox_waiting SET attempts = attempts + 1, first_number = its_first,"
-    # A `resend` may have put the row on hold since it was read. In that case it must stay held.
+    # A `resend` may have blocked the row behind earlier messages of its ordering key since the row
+    # was read. In that case it must stay blocked.
     f" sent_ms = its_ms, again_ms = CASE WHEN receipts >= {key_order.HELD} THEN again_ms"
     " ELSE its_again END"
     " FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[])"
@@ -104,7 +112,7 @@ _log = get_logger("client")
 
 
 class SealedRow(msgspec.Struct, frozen=True, order=True):
-    """A sealed batch that is not known to be confirmed. Instances sort in the order of sealing."""
+    """A stored batch that the broker is not known to have confirmed. Instances sort by age."""
 
     seq: int
     route: int
@@ -116,8 +124,9 @@ class SealedRow(msgspec.Struct, frozen=True, order=True):
 
     @property
     def is_stale(self) -> bool:
-        """Whether the batch's rows should be sealed again, because the batch is old or was sealed
-        by a clock that was ahead.
+        """Whether the batch's rows should be encrypted anew.
+
+        That is so if the batch is old, or was dated by a clock that was ahead.
         """
         age = (now_ms() - self.sealed_ms) / 1000
         return bool(self.kept) and not -limits.CLOCK_SKEW <= age <= RESEAL_AFTER
@@ -130,7 +139,9 @@ class RouteStream(NamedTuple):
     next: int
     confirmed: Spans
     least: int = 0
-    """The lowest number that a new message may get. See `_NUMBERS_PER_MS`."""
+    """The lowest sequence number that a new message may get. It makes the numbering skip ahead
+    after a restore: see `_NUMBERS_PER_MS`.
+    """
 
 
 class _StoredStream(msgspec.Struct):
@@ -141,22 +152,24 @@ class _StoredStream(msgspec.Struct):
     dropped: Spans = ()
     next: int = 1
     sealed: dict[int, int] = msgspec.field(default_factory=dict)
-    """The first number of each sealed batch that has numbers, by its `seq`."""
+    """The first sequence number of each stored, unconfirmed batch that has numbers, by the batch's
+    `seq`.
+    """
 
 
 class BatchToStore(NamedTuple):
-    """A sealed batch to be stored."""
+    """A new encrypted batch, which must be committed to the database before it is sent."""
 
     waiting: WaitingMessages
     data: bytes
     firsts: tuple[int, ...]
     """The first sequence number of each row, or 0 for a row without numbers."""
     began: int
-    """The route's next number before this batch."""
+    """The route's next unused sequence number before this batch."""
     stream: RouteStream | None
-    """The route's stream after this batch, if the batch names it."""
+    """The route's sequence numbering after this batch, or None if the batch doesn't use it."""
     left_out: Mapping[str, RevokedKey] = MappingProxyType({})
-    """The route's revoked readers, for whom the batch is not sealed."""
+    """The route's receivers that the batch leaves out, because they are revoked."""
 
     @property
     def span(self) -> tuple[int, int]:
@@ -166,7 +179,10 @@ class BatchToStore(NamedTuple):
 
     @property
     def kept(self) -> tuple[int, ...]:
-        """The `seq` of each of the batch's rows if they are encrypted, and otherwise nothing."""
+        """The `seq` of the batch's rows, which stay in the waiting table if they are encrypted.
+
+        It is empty for unencrypted rows, which are deleted when their batch is stored.
+        """
         return tuple(row.seq for row in self.waiting.rows) if self.waiting.encrypted else ()
 
 
@@ -178,7 +194,7 @@ class FailedBatch(NamedTuple):
 
 
 class FailedRows(NamedTuple):
-    """Rows that can never be sealed."""
+    """Rows that can never be put into a batch, and the reason."""
 
     seqs: Sequence[int]
     error: CipherMQError
@@ -190,12 +206,14 @@ class RelayState(NamedTuple):
     sealed: list[SealedRow]
     """The batches that are not confirmed, oldest first."""
     token: str
-    """Names the Outbox's queue for receipts."""
+    """The random part of the name of the Outbox's queue for receipts."""
     store: str
-    """The id of the broker's store to which the messages that await a receipt were sent."""
+    """The broker's store id at the time when the messages that await a receipt were sent. A
+    different id means that the broker has lost its data.
+    """
     awaits_receipts: bool
     left_out: Mapping[str, RevokedKey]
-    """The revoked readers."""
+    """The receivers that are left out of batches, because their certificates are revoked."""
     certificates: Mapping[str, reader_certificates.ReaderCertificate]
 
 
@@ -216,13 +234,13 @@ class OutboxTables:
         self._policy = policy
         self._next_routes: deque[int] = deque()
         self._streams: dict[int, _StoredStream] = {}
-        """The cached streams, by route. Only the active relay changes them, so it reads each
-        once."""
+        """Each route's cached sequence numbering. Only the active relay changes it, so the relay
+        reads it from the database only once.
+        """
         self._restored_ms = 0
-        """When a relay last found that the database may have been restored. See
-        `marks.RESTORED`."""
+        """When a relay last found that the database may have been restored from a backup."""
         self._last_sealed = 0
-        """The highest `seq` among the sealed batches that this relay has found."""
+        """The highest `seq` of the stored batches that this relay found on becoming active."""
 
     def begin(self) -> RelayState | None:
         """Become the active relay and return its initial state, or None while another is active.
@@ -257,8 +275,9 @@ class OutboxTables:
                 f"their way: relay them as {names[0]!r}, not as {self._name!r}"
             )
         if names != [self._name]:
-            # Receivers track a stream per sender. If the new sender named the former sender's
-            # numbers as confirmed, receivers would report them as missing.
+            # The Outbox now has another sender. Receivers track sequence numbers for each sender.
+            # If the new sender reported the former sender's numbers as confirmed, receivers would
+            # report them as missing.
             yield Sql("UPDATE ciphermq_outbox_stream SET since = next_number")
         yield Sql("DELETE FROM ciphermq_outbox_sender")
         yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", self._name)
@@ -279,10 +298,11 @@ class OutboxTables:
             raise StoreError(
                 f"the outbox {self.database.place} is damaged ({error}): restore it from a backup"
             ) from error
-        # If one batch of a route is stale, all the route's batches are sealed again, so that later
-        # batches don't overtake it.
+        # If one batch of a route must be encrypted anew, so are all of the route's batches.
+        # Otherwise later batches would overtake it.
         stale = {row.route for row in sealed if row.is_stale}
-        # A row of a sealed batch is held if `resend` has put other messages in front of it.
+        # `resend` may have put earlier messages back in front of a row that is already in a batch.
+        # That batch must be dropped too, so that the row waits for them.
         if self.keys.has_table:
             stale |= yield from key_order.routes_of_held([n for row in sealed for n in row.kept])
         if firsts := [row.kept[0] for row in sealed if row.kept]:
@@ -296,7 +316,8 @@ class OutboxTables:
             yield Sql(f"UPDATE ciphermq_outbox_waiting SET again_ms = 0 WHERE {those}")
         awaiting = yield Sql(
             "SELECT 1 FROM ciphermq_outbox_waiting WHERE again_ms > 0"
-            # A rejected message that holds its key awaits the "done" of a redrive.
+            # A rejected message that blocks its ordering key also awaits a receipt: the "done" that
+            # follows a redrive.
             f" UNION ALL SELECT 1 FROM ciphermq_outbox_failed WHERE {key_holds.IS_HOLD} LIMIT 1"
         )
         self._last_sealed = max((row.seq for row in sealed), default=0)
@@ -314,8 +335,10 @@ class OutboxTables:
         return at_ms
 
     def empty(self) -> bool:
-        """Return whether every message is confirmed and has its receipt, apart from skipped
-        rows."""
+        """Return whether every message is confirmed and has its receipt.
+
+        Rows that another identity has added don't count.
+        """
         ((left,),) = self.database.read(
             query(
                 "SELECT EXISTS (SELECT 1 FROM ciphermq_outbox_waiting"
@@ -342,7 +365,7 @@ class OutboxTables:
         return bool(row.kept) and not self.database.read(query(left))
 
     def waiting(self, capacity: dict[int, int], window: int, most: int) -> list[WaitingMessages]:
-        """Return the next messages to seal, grouped into at most `most` batches.
+        """Return the next rows to send, grouped into at most `most` batches.
 
         Each route gets as many batches as its entry in `capacity` allows, or `window` if it has no
         entry. The route with the oldest message comes first.
@@ -361,11 +384,11 @@ class OutboxTables:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the last call of `waiting` has left routes for a later round."""
+        """Whether the last call of `waiting` has left routes with messages for a later call."""
         return bool(self._next_routes)
 
     def expire(self, routes: Iterable[int], error: CipherMQError) -> int:
-        """Fail the expired rows of these routes, and return the number of their messages."""
+        """Mark the expired rows of these routes as failed. Return the number of messages."""
         now = now_ms()
         expired = f"route IN ({numbers(routes)}) AND expires_ms > 0 AND expires_ms <= {now:d}"
         found = query(f"SELECT 1 FROM ciphermq_outbox_waiting WHERE {expired} LIMIT 1")
@@ -374,7 +397,7 @@ class OutboxTables:
         return self.database.write(fail_where(expired, error, now))
 
     def stream(self, route: int, confirmed: Iterable[SealedRow] = ()) -> tuple[RouteStream, bool]:
-        """Return a route's stream, and whether some of its numbers await a confirm.
+        """Return a route's sequence numbering, and whether a numbered batch is still unconfirmed.
 
         `confirmed` are batches that count as confirmed, although only the next `move` deletes them.
         """
@@ -396,11 +419,12 @@ class OutboxTables:
         receipts: Operation[None] | None = None,
         readers: Operation[None] | None = None,
     ) -> list[SealedRow]:
-        """Commit a round's results in one transaction, and return the rows of the new batches.
+        """Commit the results of one iteration in one transaction, and return the new batches.
 
-        The results are the batches that were `sealed`, `confirmed` or have `failed`, and the `lost`
-        rows that can't be sealed. The operation `receipts` settles receipts, and `readers` stores
-        what is known about readers.
+        The results are the new batches (`sealed`), the batches that were `confirmed` or have
+        `failed`, and the `lost` rows, which can't be put into a batch. The operation `receipts`
+        records the receipts that have arrived, and `readers` stores the receivers' certificates and
+        revocations.
         """
         firsts = {
             it.waiting.route: it.began
@@ -423,7 +447,8 @@ class OutboxTables:
                 yield from fail_where(f"seq IN ({numbers(seqs)})", error, now)
             return added
 
-        # If the write fails, the cache stays empty, and the streams are read again.
+        # Take the cache of sequence numbers out during the write. If the write fails, the cache
+        # stays empty, and is read again from the tables.
         streams, self._streams = self._streams, {}
         added = self.database.write(changes(now_ms()))
         for route in (*firsts, *(row.route for row, _ in failed)):
@@ -446,8 +471,8 @@ class OutboxTables:
         seqs = yield from together(
             for_any(_DELETE_SEALED, [row.seq for row in confirmed]),
             for_any(f"{_DELETE_ROWS} AND receipts = 0", [n for row in confirmed for n in row.kept]),
-            # Delete before insert: in SQLite the sealed bytes then overwrite the plaintext, and the
-            # file need not grow.
+            # Delete before insert: in SQLite the encrypted batch then overwrites the unencrypted
+            # rows, and the file need not grow.
             for_any(
                 _DELETE_ROWS, [row.seq for it in sealed if not it.kept for row in it.waiting.rows]
             ),
@@ -495,7 +520,7 @@ def _read_stream(route: int) -> Operation[_StoredStream]:
 
 
 def _ranges(dropped: str) -> Spans:
-    """Parse the column `dropped`, which lists the start and the end of each range, with commas."""
+    """Parse the column `dropped`: the start and end of each skipped range of sequence numbers."""
     if _RANGES.fullmatch(dropped) is None:
         raise StoreError("the outbox has a damaged stream: restore it from a backup")
     ends = [int(each) for each in dropped.split(", ") if each]
@@ -503,11 +528,11 @@ def _ranges(dropped: str) -> Spans:
 
 
 def _drop_sealed(row: SealedRow) -> Operation[None]:
-    """Delete an unconfirmed batch, and make sure that no later batch names its numbers as
-    confirmed.
+    """Delete an unconfirmed batch, and record that its sequence numbers were never confirmed.
 
-    Later batches still name the earlier numbers. Otherwise a broker could hide the loss of earlier
-    batches by refusing one batch.
+    Each batch tells the receiver which numbers the broker has confirmed. Later batches leave out
+    this batch's numbers, but still report the earlier ones. Otherwise a broker could hide the loss
+    of earlier batches by refusing one batch.
     """
     found = yield Sql(
         "SELECT t.since, t.dropped, s.first_number, s.next_number"
@@ -521,7 +546,7 @@ def _drop_sealed(row: SealedRow) -> Operation[None]:
 
 
 def _skip_to(route: int, first: int) -> Operation[None]:
-    """Skip a stream's numbers up to `first`, so that no batch names them as confirmed."""
+    """Skip a route's sequence numbers up to `first`, so that none is reported as confirmed."""
     found = yield Sql(
         "SELECT since, dropped, next_number FROM ciphermq_outbox_stream"
         " WHERE route = $1::bigint AND next_number < $2::bigint",
@@ -543,7 +568,10 @@ def _drop_numbers(route: int, since: int, earlier: str, span: tuple[int, int]) -
 
 
 def _missed(sealed: Sequence[BatchToStore]) -> dict[str, tuple[int, RevokedKey, int]]:
-    """Return for each omitted reader one of its routes, its revoked key, and its message count."""
+    """Return what each revoked receiver misses of these batches.
+
+    Each value is (one of the receiver's routes, its revoked key, the number of messages).
+    """
     missed: dict[str, tuple[int, RevokedKey, int]] = {}
     for batch in sealed:
         for reader, key in batch.left_out.items():
@@ -553,10 +581,10 @@ def _missed(sealed: Sequence[BatchToStore]) -> dict[str, tuple[int, RevokedKey, 
 
 
 def _fail_sealed(row: SealedRow, error: CipherMQError, now: int) -> Operation[None]:
-    """Drop a sealed batch that can never be sent, and record its messages as failed.
+    """Drop a stored batch that can never be sent, and record its messages as failed.
 
-    Rows that ask for a receipt stay instead. They are resent or fail later, as if the broker had
-    lost them.
+    Rows that ask for a receipt are not marked as failed, and stay in the waiting table. They are
+    resent or fail later, as if the broker had lost them.
     """
     yield from _drop_sealed(row)
     if row.kept:

@@ -39,15 +39,15 @@ if TYPE_CHECKING:
 _PREFETCH: Final = 64
 _PRUNE_INTERVAL: Final = 60.0
 _REVIEWED_TOGETHER: Final = 4
-"""How many routes one round reviews. Their resent messages then leave half of the round's batches
-to other routes.
+"""How many routes with overdue receipts are handled in one iteration of the relay. Their resent
+messages then leave half of that iteration's batches to other routes.
 """
 
 _log = get_logger("client")
 
 
 class RelayClient(NamedTuple):
-    """What a relay uses of its client, besides sealing and publishing."""
+    """What a relay needs from its client, besides encrypting and publishing."""
 
     context: ClientContext
     receiver: Callable[..., Receiver]
@@ -70,7 +70,7 @@ class RelayClient(NamedTuple):
 
 
 class ReceiptTracker:
-    """Follows the messages that await a receipt, for as long as one relay is active."""
+    """Reads receipts and finds the messages whose receipts are overdue, while a relay is active."""
 
     def __init__(
         self,
@@ -81,8 +81,10 @@ class ReceiptTracker:
         state: RelayState,
         wake: Callable[[], None],
     ) -> None:
-        """Create the tracker. `in_thread` calls a function in the tables' thread, and `wake` tells
-        the relay that it has work.
+        """Create the tracker.
+
+        `in_thread` calls a function in the database's thread, and `wake` tells the relay that it
+        has work.
         """
         self.token = state.token
         self.ignored = 0
@@ -94,19 +96,23 @@ class ReceiptTracker:
         self._policy = policy
         self._store = state.store
         self._compared: BrokerConnection | None = None
-        """The last connection whose store was compared with `_store`."""
+        """The last connection on which `notice_loss` has checked whether the broker has lost its
+        data.
+        """
         self._wake = wake
         self._queue = ids.receipt_queue(client.context.name, state.token)
         self._loop = asyncio.get_running_loop()
         self._schedule = ResendSchedule(policy, self._loop.time())
         self._arrived: list[tuple[VerifiedReceipt, Message]] = []
         self.awaited_by_keys: list[bytes] = []
-        """The ids of the messages with a key that the receipts in `_arrived` name."""
+        """The ids of the messages with an ordering key whose receipts have arrived, but are not
+        committed yet. Later messages with those keys wait for that commit.
+        """
         self._task: asyncio.Task[None] | None = None
         self._declared = False
         self._review_at = self._prune_at = self._probe_at = 0.0
         self._overdue: deque[int] = deque()
-        """The routes that are still to be reviewed."""
+        """The routes with overdue receipts that `review` has not handled yet."""
 
     @property
     def started(self) -> bool:
@@ -124,7 +130,7 @@ class ReceiptTracker:
         """Make sure that receivers can return receipts, before a message asks for one."""
         self.start()
         if not self._declared:
-            await self._context.be_registered()  # a receipt is sealed to the registered key
+            await self._context.be_registered()  # receivers encrypt receipts to the registered key
             queue = {"name": self._queue}
             await self._context.request(frames.Declare, again=True, queue=queue)
             self._context.store.declared(frames.Declare, queue=queue)
@@ -162,10 +168,10 @@ class ReceiptTracker:
         return lost
 
     async def _retry_holding(self) -> None:
-        """Resend the rejected messages that hold their keys.
+        """Resend the rejected messages that block their ordering keys.
 
-        The broker has lost their dead letters, or the "done" receipts of their redrives. Without
-        either, those keys would stay blocked.
+        The broker has lost its data. So it has lost either their dead letters, or the "done"
+        receipts that followed their redrive. Those keys would otherwise stay blocked forever.
         """
         read = self._tables.database.read
         holding = await self._in_thread(read, rejected_messages.holding(now_ms()))
@@ -176,25 +182,26 @@ class ReceiptTracker:
 
     @property
     def may_have_missed_loss(self) -> bool:
-        """Whether a batch that is sealed now may reach a store that `notice_loss` has not seen."""
-        # Don't hold sealing back on a closed client: the attempt to send is what ends the relay.
+        """Whether a new batch may reach a broker that `notice_loss` has not checked yet."""
+        # If the client is closed, let the relay go on and make a batch: the failed attempt to send
+        # it is what ends the relay.
         if not self.started or self._context.connection.closed:
             return False
         return self._compared is None or self._compared is not self._context.connection.current
 
     @property
     def is_reviewing(self) -> bool:
-        """Whether the last `review` has left routes for the next."""
+        """Whether the last call of `review` has left overdue routes for the next call."""
         return bool(self._overdue)
 
     @property
     def has_arrivals(self) -> bool:
-        """Whether receipts wait for their commit."""
+        """Whether receipts have arrived that are not committed to the database yet."""
         return bool(self._arrived)
 
     @property
     def interval(self) -> float:
-        """Seconds between two reviews."""
+        """Seconds between two checks for overdue receipts."""
         return self._schedule.interval
 
     @property
@@ -204,7 +211,7 @@ class ReceiptTracker:
 
     @contextmanager
     def saving(self) -> Iterator[Operation[None]]:
-        """Yield the operation that settles the receipts that have arrived.
+        """Yield the database operation that records the receipts that have arrived.
 
         The caller's block must commit the operation. The receipts are acked after the block.
         """
@@ -227,8 +234,8 @@ class ReceiptTracker:
         del self._arrived[: len(arrived)], self.awaited_by_keys[: len(keyed)]
         for ((said, _, _), message), count in zip(arrived, counts, strict=True):
             message.ack()
-            # A receiver may claim to have reached a time in the future. That must not make every
-            # later message look lost.
+            # `reached_ms` is the time up to which the receiver says that it has seen our batches.
+            # It may claim a time in the future, which must not make every later message look lost.
             if said.reached_ms <= now_ms() or count:
                 self._schedule.receipt(
                     (said.queue, said.receiver),
@@ -238,8 +245,9 @@ class ReceiptTracker:
                 )
 
     def _release_keys(self, settled: list[VerifiedReceipt]) -> Operation[None]:
-        """Unblock the keys that waited for these receipts, without reading other receivers'
-        entries.
+        """Unblock the ordering keys that waited for these receipts.
+
+        Only the entries of each receipt's own receiver are read, not those of other subscribers.
         """
         by_destination: defaultdict[Destination, list[bytes]] = defaultdict(list)
         for said, _, _ in settled:
@@ -250,7 +258,7 @@ class ReceiptTracker:
             yield from self._tables.keys.answered(keyed, routes)
 
     async def review(self, is_held: Callable[[int], bool]) -> list[tuple[int, int, CipherMQError]]:
-        """Mark overdue messages for resending, if a review is due.
+        """Mark the messages whose receipts are overdue for resending, if it is time to check.
 
         `is_held` tells whether a route's batches are blocked. Returns (route, number of messages,
         error) for the messages that have failed.
@@ -327,7 +335,7 @@ class ReceiptTracker:
                 await self.prepare()
                 async with self._client.receiver(
                     self._queue,
-                    name="relay",  # with a fixed name, this consumer replaces a frozen relay's
+                    name="relay",  # a fixed name makes this consumer replace a frozen relay's
                     prefetch=_PREFETCH,
                     routes=[f"queue:{self._queue}"],
                     max_size=MAX_RECEIPT,

@@ -1,6 +1,8 @@
 """Reads an Outbox's rows for its relay: verifies and decrypts them, and groups them into batches.
 
 If the Outbox is encrypted, everything that goes from the database into a batch is verified first.
+Rows are encrypted with symmetric *data keys*, which are stored in the database too: see the module
+`data_keys`.
 """
 
 from __future__ import annotations
@@ -43,13 +45,14 @@ from ciphermq.protocol.numbering import MAX_RUNS
 # ruff: noqa: S608 - only numbers are put into statements
 
 UNUSED_KEY_KEPT: Final = 7 * limits.DAY  # limit
-"""How long an Outbox keeps a data key that no row uses, because an uncommitted transaction may have
-rows under it.
+"""How long an Outbox keeps a row encryption key that no row uses. It isn't deleted at once, because
+an uncommitted transaction may have rows that are encrypted with it.
 """
 
 _SEARCH_PAUSE: Final = 10
-"""No index leaves skipped rows out, so searching through them can be slow. After a search that has
-found no other rows, the route is not searched again for this many times the search's duration.
+"""The relay skips the rows of other identities. No index leaves those rows out, so searching past
+them can be slow. After a search that has found no other rows, the route is not searched again for
+this many times the search's duration.
 """
 
 _COLUMNS: Final = (
@@ -79,20 +82,24 @@ class StoredRow(BatchItem):
         self.route: int = route
         self.id: bytes = base_id or b""
         self.key_id: bytes | None = key_id
-        """The id of the row's data key, or None if the row is plaintext."""
+        """The id of the key that encrypts the row, or None if the row is not encrypted."""
         self.receipts = bool(receipts)
         self.first: int = first
         self.attempts: int = attempts
         self.data: bytes = data or b""
         self.skip: Bitmap = 0
-        """The bitmap of the row's messages that must no longer be sent."""
+        """The bitmap of the row's messages that must not be sent again, for example because they
+        have a receipt or were cancelled.
+        """
         if key_id is not None and 0 < count <= limits.MAX_BATCH_MESSAGES:
             self.skip = bitmap.full(count) & ~int.from_bytes(unsettled or b"", "little")
 
     @property
     def kind(self) -> tuple[bool, bool, bool]:
-        """What all rows of a batch must have in common: whether they are encrypted, whether they
-        ask for receipts, and whether they are resent or sent only in part.
+        """The properties that all rows of a batch must have in common.
+
+        These are whether a row is encrypted, whether it asks for receipts, and whether it is resent
+        or sent only in part.
         """
         return self.key_id is not None, self.receipts, bool(self.attempts or self.skip)
 
@@ -119,7 +126,11 @@ class WaitingMessages(NamedTuple):
         return sum(row.count - row.skip.bit_count() for row in self.rows)
 
     def body(self) -> Body:
-        """Build the batch's plaintext. A skipped message is replaced by an empty placeholder."""
+        """Build the batch's unencrypted content.
+
+        A message that must not be sent again is replaced by an empty placeholder, so that the other
+        messages keep their positions.
+        """
         if len(self.rows) == 1 and not self.rows[0].skip:
             return Body(self.rows[0].data)
         return Body.of(
@@ -146,14 +157,17 @@ class RowReader:
     ) -> None:
         """Create a reader, which fills the caller's `routes` as it reads them.
 
-        With `encrypted`, plaintext rows are always refused. Otherwise they are refused only while
-        the Outbox has a data key.
+        With `encrypted`, unencrypted rows are always refused. Otherwise they are refused only while
+        the database contains a row encryption key.
         """
         self.destinations: dict[Destination, frozenset[int]] = {}
-        """The numbers of the routes to each destination. Other threads may look up a
-        destination."""
+        """For each queue and receiver, the numbers of the routes that lead there. Other threads may
+        read this dict.
+        """
         self.skipped: dict[bytes, CipherMQError] = {}
-        """The data keys of `foreign_rows`, each with the reason why it can't be opened."""
+        """The ids of the encryption keys that belong to other identities, each with the reason why
+        it can't be decrypted. The relay skips their rows.
+        """
         self._search_at: dict[int, float] = {}
         self._identity = identity
         self._database = database
@@ -163,7 +177,7 @@ class RowReader:
         self._warned = False
 
     def forget(self) -> None:
-        """Drop the cached routes and skipped keys, because a restore can reassign their numbers."""
+        """Drop the cached routes and skipped keys, which a restore may have made invalid."""
         self._routes.clear()
         self.destinations.clear()
         self.skipped = {}
@@ -180,13 +194,12 @@ class RowReader:
                     self.destinations[where] = self.destinations.get(where, frozenset()) | {found}
 
     def is_encrypted(self) -> bool:
-        """Whether the Outbox was opened with an identity, or has a data key. This may block."""
+        """Whether the Outbox has an identity or a stored row encryption key. This may block."""
         keys = query("SELECT 1 FROM ciphermq_outbox_key LIMIT 1")
         return self._encrypted or bool(self._database.read(keys))
 
     def first_skipped(self) -> CipherMQError | None:
-        """Return the error of the oldest skipped row that still exists, or None if there is
-        none."""
+        """Return the error for the oldest remaining row of another identity, or None."""
         if not self.skipped:
             return None
         oldest = f"SELECT {_COLUMNS}, NULL FROM {_WAITING} WHERE data_key = ANY ($1::bytea[])"
@@ -196,8 +209,7 @@ class RowReader:
         return None
 
     def next_batches(self, route: int, batches: int) -> list[WaitingMessages]:
-        """Return a route's oldest rows that must be sealed, grouped into at most `batches`
-        batches."""
+        """Return a route's oldest rows to send, grouped into at most `batches` batches."""
         if route not in self._routes:
             self.read_routes(route)
         rows, are_all, has_keys = self._search(route, batches)
@@ -248,8 +260,9 @@ class RowReader:
         return rows, are_all, has_keys
 
     def _skips(self, row: StoredRow, error: IdentityError) -> bool:
-        """If another identity has added this row, skip all rows under its data key, and return
-        True.
+        """Return whether another identity has added this row.
+
+        If so, all rows with the same encryption key are skipped from now on.
         """
         key_id = row.key_id or b""
         if not foreign_rows.is_foreign(self._sealed_key(key_id) or b"", self._identity):
@@ -269,8 +282,9 @@ class RowReader:
         return True
 
     def _database_argument(self) -> str:
-        """Return the argument that names this Outbox in a suggested command. For PostgreSQL it is a
-        placeholder, because the address may contain a password.
+        """Return the argument that names this Outbox in a suggested command.
+
+        For PostgreSQL it is a placeholder, because the address may contain a password.
         """
         place = self._database.place
         if os.path.isfile(place):  # noqa: PTH113 - this never raises
@@ -311,10 +325,11 @@ class RowReader:
     # --- new keys -----------------------------------------------------------------------------
 
     def outdated_keys(self, confirmed_ms: int = 0) -> list[tuple[bytes, str]]:
-        """Return the data keys that depend on a former sealing key or certificate.
+        """Return the row encryption keys that were made with a former identity key or certificate.
 
-        Each key comes with a table that has rows under it. This method also deletes the keys that
-        have long been unused, and the payloads that are unneeded or have expired by `confirmed_ms`.
+        Each key's id comes with the name of a table that has rows encrypted with it. This method
+        also deletes the keys that have long been unused, and the payloads that are unneeded or have
+        expired by `confirmed_ms`.
         """
         outdated = []
         for key_id, table in self._database.write(_used_keys(confirmed_ms)):
@@ -328,7 +343,7 @@ class RowReader:
         return outdated
 
     def rewrite(self, key_id: bytes, after: int, table: str = _WAITING) -> int | None:
-        """Re-encrypt the next few rows of the data key `key_id` under the current data key.
+        """Re-encrypt the next few rows that use the key `key_id`, with the current key.
 
         Returns the last row's `seq`, or None if the key has no rows after `after`.
         """
@@ -355,9 +370,7 @@ class RowReader:
 
 
 def _held(row: StoredRow, error: CipherMQError) -> CipherMQError:
-    """Return a copy of `error` that names the row, by the id that `Outbox.cancel` takes if it has
-    one.
-    """
+    """Return a copy of `error` that names the row, by a message id if the row has one."""
     which = f"with message {ids.message_id(row.id, 0)}" if row.id else f"number {row.seq}"
     return type(error)(f"the outbox's row {which} can't be sent: {error}")
 
@@ -365,11 +378,11 @@ def _held(row: StoredRow, error: CipherMQError) -> CipherMQError:
 def _oldest(
     route: int, batches: int, skipped: list[bytes]
 ) -> Operation[tuple[list[StoredRow], bool, bool]]:
-    """Read a route's oldest rows to be sealed, enough for `batches` batches.
+    """Read a route's oldest rows that must be sent, enough for `batches` batches.
 
-    Returns the rows, whether they are all that are waiting, and whether the Outbox has a data key.
-    A body can be 1 MiB, so the search fetches only the small bodies of its first page. The other
-    bodies are read once the rows are chosen.
+    Returns the rows, whether they are all that are waiting, and whether the database contains a row
+    encryption key. A row's body can be 1 MiB, so the search fetches a body only if it is small and
+    on the first page. The other bodies are read once the rows are chosen.
     """
     page, has_keys = _FIRST_PAGE, "EXISTS (SELECT 1 FROM ciphermq_outbox_key)"
     condition = f"AND {foreign_rows.not_among(3)}" if skipped else ""
@@ -433,11 +446,12 @@ def _used_keys(confirmed_ms: int) -> Operation[list[tuple[bytes, str]]]:
     else:
         _log.warning("the outbox's tables are not migrated", reason=failed_payloads.NOT_MIGRATED)
         unpinned = (
-            # Another role may be able to use the retained table, and may have rows under pinned
-            # keys.
+            # This role can't read the table of failed payloads, but another role may have rows
+            # there. Such rows' keys are marked with this `made_ms`, so leave those keys alone.
             f" AND made_ms <> {failed_payloads.PINNED_MS}"
         )
-    # Reset `made_ms` if it is in the future: the key is no longer pinned, or a clock was ahead.
+    # Reset `made_ms` if it is in the future. Either a clock was ahead, or the time was set there to
+    # protect the key for failed payloads that are now gone.
     yield Sql(f"UPDATE ciphermq_outbox_key SET made_ms = {now:d} WHERE made_ms > {now:d}{unpinned}")
     yield Sql(
         f"DELETE FROM ciphermq_outbox_key WHERE made_ms < $1::bigint{unpinned}"

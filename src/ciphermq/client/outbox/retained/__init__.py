@@ -1,1 +1,1 @@
-"""The payloads that an Outbox retains after a failure or a receipt, so that it can resend them."""
+"""The payloads that an Outbox keeps after a failure or a receipt, so that it can resend them."""

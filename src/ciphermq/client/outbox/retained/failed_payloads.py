@@ -20,10 +20,11 @@ from ciphermq.protocol.bitmap import Bitmap
 
 
 def find_table(name: str, *, usable: bool = False) -> str:
-    """Return the PostgreSQL query that finds an unversioned table in the Outbox's schema.
+    """Return the PostgreSQL query that finds one of the optional tables in the Outbox's schema.
 
-    A role that was granted its rights table by table has no rights on a new table, and must keep
-    working. So with `usable`, the query finds the table only if the role may read it.
+    A role that was granted its rights table by table has no rights on a table that a later release
+    adds, but must keep working. So with `usable`, the query finds the table only if the role may
+    read it.
     """
     return (
         f"SELECT 1 FROM pg_catalog.pg_class WHERE relname = '{name}' AND relnamespace"
@@ -35,7 +36,9 @@ def find_table(name: str, *, usable: bool = False) -> str:
 TABLE: Final = "ciphermq_outbox_retained"
 
 FIND_USABLE_TABLE: Final = find_table(TABLE, usable=True)
-"""`sqlite_tables` replaces this statement with SQLite's."""
+"""This query checks whether the table can be used. It is for PostgreSQL, and `sqlite_tables`
+replaces it with SQLite's.
+"""
 
 NOT_MIGRATED: Final = (
     "the table ciphermq_outbox_retained is missing or this role has no rights on it, so failed "
@@ -44,8 +47,9 @@ NOT_MIGRATED: Final = (
 )
 
 PINNED_MS: Final = 1 << 62
-"""The `made_ms` of a data key with retained rows. This time in the far future keeps a relay of
-2.0.0b2 from deleting the key as old and unused.
+"""The `made_ms` that an encryption key gets while failed payloads need it. This time in the far
+future keeps a relay of release 2.0.0b2, which doesn't know those payloads, from deleting the key as
+old and unused.
 """
 
 _COLUMNS: Final = "route, count, expires_ms, due_ms, receipts, first_number, id, data_key, body"
@@ -70,11 +74,11 @@ def retryable(now_ms: int) -> Operation[str]:
 
 
 def retain(condition: str, now_ms: int) -> Operation[None]:
-    """Retain the payloads of the waiting rows that match `condition`, before those rows fail."""
+    """Keep the payloads of the waiting rows that match `condition`, which are about to fail."""
     if not (yield from has_table()):
         return
-    # Go by the row's own expiry, not by the error, because a broker can claim that anything has
-    # expired.
+    # Expired payloads are not kept. Decide that by the row's own expiry time, not by the error,
+    # because a broker can claim that anything has expired.
     rows = (
         f"FROM ciphermq_outbox_waiting WHERE {condition} AND id IS NOT NULL"
         f" AND data_key IS NOT NULL AND (expires_ms = 0 OR expires_ms > {now_ms:d})"
@@ -96,9 +100,9 @@ def retain(condition: str, now_ms: int) -> Operation[None]:
 
 
 def restore(base: bytes, route: int, bits: Bitmap) -> Operation[None]:
-    """Put these messages of a retained row back for sending. The relay verifies the row as
-    usual."""
-    # A row that was sent before gets `attempts` 1, so it keeps its numbers and is marked as resent.
+    """Put the messages `bits` of a failed row back for sending. The relay verifies it again."""
+    # A row that was sent before gets `attempts` 1, so it keeps its sequence numbers and is marked
+    # as resent.
     yield Sql(
         f"INSERT INTO ciphermq_outbox_waiting (attempts, settled, unsettled, {_COLUMNS})"
         f" SELECT CASE WHEN attempts > 0 THEN 1 ELSE 0 END, count - $1::bigint, $2::bytea,"
@@ -114,7 +118,8 @@ def release(bases: list[bytes] | None = None) -> Operation[None]:
     unneeded = (
         "DELETE FROM ciphermq_outbox_retained AS k WHERE NOT EXISTS (SELECT 1"
         " FROM ciphermq_outbox_failed f WHERE f.id = k.id AND f.route = k.route"
-        " AND f.code <> 'cancelled' AND f.count > 0)"  # a hold has the count 0
+        # an entry that only blocks a key has the count 0
+        " AND f.code <> 'cancelled' AND f.count > 0)"
     )
     named = f"{unneeded} AND k.id = ANY ($1::bytea[])"
     yield Sql(unneeded) if bases is None else Sql(named, bases)

@@ -1,16 +1,16 @@
 """The encrypted payloads that an Outbox keeps after their receipts, for `Outbox.resend`.
 
-With `Receipts.keep_payloads`, a row is copied to `ciphermq_outbox_kept` when a receipt names it. A
-rejection counts too, because a redrive may turn it into a "done". `rejected_messages` keeps its
-rows here even without that setting. ::
+With `Receipts.keep_payloads`, a row is copied to `ciphermq_outbox_kept` when a receipt names it.
+That includes a receipt that rejects the message, because a redrive may later make the message done.
+`rejected_messages` keeps its rows here even without that setting. ::
 
     added      the row's `seq` while it waited, which orders the rows of one millisecond
     at_ms      the time of its latest receipt. It is deleted together with that receipt
-    receipts   1, or 2 if its message had a hold: see `key_holds`
+    receipts   1, or 2 if its message had ``on_reject="hold"``: see `key_holds`
 
-Neither table is part of a schema version, so that relays of 2.0.0b3 can share the Outbox. Those
-relays delete a data key that has no waiting or failed rows, so `ciphermq_outbox_kept_key` holds a
-copy of each data key that kept rows need.
+This module's two tables are not part of a schema version, so that relays of 2.0.0b3 can share the
+Outbox. Those relays delete a row encryption key (data key) that has no waiting or failed rows, so
+`ciphermq_outbox_kept_key` holds a copy of each data key that kept rows need.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ TABLE: Final = "ciphermq_outbox_kept"
 KEY_TABLE: Final = "ciphermq_outbox_kept_key"
 
 FIND_USABLE_TABLE: Final = failed_payloads.find_table(TABLE, usable=True)
-"""`sqlite_tables` replaces this statement with SQLite's."""
+"""This query checks whether the table can be used. It is for PostgreSQL, and `sqlite_tables`
+replaces it with SQLite's.
+"""
 
 NOT_MIGRATED: Final = (
     f"`keep_payloads` needs the tables {TABLE} and {KEY_TABLE}, which are missing or on which this "
@@ -42,26 +44,29 @@ _HAS_ROWS: Final = (
     f"coalesce((SELECT data_key FROM {TABLE} r WHERE r.data_key >= k.id ORDER BY data_key LIMIT 1)"
     " = k.id, 1 = 0)"
 )
-"""The SQL condition that the data key ``k`` has kept rows. It avoids EXISTS, for which PostgreSQL
-may read a whole week's rows for each key.
+"""The SQL condition that some kept payload is encrypted with the key ``k``. It avoids EXISTS, for
+which PostgreSQL may read a whole week's rows for each key.
 """
 
 USED_KEYS: Final = f"SELECT id, sealed FROM {KEY_TABLE} k WHERE {_HAS_ROWS}"
 
 
 def has_table() -> Operation[bool]:
-    """Return whether the tables can be used. This is not cached, so a migration needs no
-    restart."""
+    """Return whether the tables of kept payloads can be used.
+
+    The result is not cached, so a migration takes effect without a restart.
+    """
     return bool((yield Sql(FIND_USABLE_TABLE)))
 
 
 def keep(
     waiting: Sequence[int], failed: Sequence[int], redriven: Sequence[bytes], now_ms: int
 ) -> Operation[None]:
-    """Keep the payloads of the rows that a receipt is about to settle.
+    """Keep the payloads of the rows whose receipt has come, before those rows are deleted.
 
-    `waiting` and `failed` have the `seq` of waiting rows and of failed entries. `redriven` has the
-    ids of kept rows in which a "done" replaces a rejection. Those rows only get a new time.
+    `waiting` and `failed` have the `seq` values of waiting rows and of failed entries. `redriven`
+    has the ids of payloads that are already kept, and whose messages were first rejected and are
+    now done. Those payloads only get a new timestamp.
     """
     if redriven:
         those = "WHERE id = ANY ($1::bytea[])"
@@ -102,7 +107,9 @@ def _copy(added: str, rows: str, seqs: Sequence[int], now_ms: int) -> Operation[
 
 
 def restore(rows: Mapping[int, Bitmap]) -> Operation[set[int]]:
-    """Put these messages of kept rows back for sending, in the given order.
+    """Put messages of kept payloads back for sending, in the given order.
+
+    `rows` maps each kept row's `seq` to the bitmap of the messages to resend.
 
     The relay verifies each row as usual. Returns the `seq` of the kept rows that still existed.
     """
@@ -110,7 +117,7 @@ def restore(rows: Mapping[int, Bitmap]) -> Operation[set[int]]:
         f"SELECT seq, id, route FROM {TABLE} WHERE seq = ANY ($1::bigint[])", list(rows)
     )
     yield from recovered.note((base, route) for _, base, route in found)
-    # Each row gets `attempts` 1, so it keeps its numbers and is marked as resent.
+    # Each row gets `attempts` 1, so it keeps its sequence numbers and is marked as resent.
     insert = (
         f"INSERT INTO ciphermq_outbox_waiting (attempts, receipts, settled, unsettled, {_COLUMNS})"
         f" SELECT 1, 1, count - messages, bits, {_COLUMNS} FROM unnest($1::bigint[], $2::bigint[],"
@@ -126,8 +133,10 @@ def restore(rows: Mapping[int, Bitmap]) -> Operation[set[int]]:
 
 
 def restore_keys(now_ms: int) -> Operation[None]:
-    """Restore the data keys that an older relay has deleted, and drop key copies that no row
-    uses."""
+    """Restore the encryption keys of kept payloads, which an older relay may have deleted.
+
+    The backup copies of keys that no kept payload uses any more are deleted.
+    """
     yield Sql(f"DELETE FROM {KEY_TABLE} AS k WHERE NOT {_HAS_ROWS}")
     yield Sql(
         "INSERT INTO ciphermq_outbox_key (id, sealed, made_ms) SELECT id, sealed, $1::bigint"
@@ -137,7 +146,7 @@ def restore_keys(now_ms: int) -> Operation[None]:
 
 
 def add_key(key_id: bytes, sealed: bytes) -> Operation[None]:
-    """Store a copy of the data key under which kept rows are being re-encrypted."""
+    """Store a backup copy of the key with which kept payloads are being re-encrypted."""
     yield Sql(
         f"INSERT INTO {KEY_TABLE} (id, sealed) VALUES ($1::bytea, $2::bytea)"
         " ON CONFLICT DO NOTHING",

@@ -1,7 +1,7 @@
-"""Keeps the messages that `retry` or `resend` has brought back from counting as a full Outbox.
+"""Keeps the messages that `retry` or `resend` has put back from counting towards `max_messages`.
 
-A recovered row looks like any other row, and a new column would need a migration. But an id begins
-with its creation time. So each route has a mark with the time of its newest recovered message, and
+Such a *recovered* row looks like any other row, and a new column would need a migration. But an id
+begins with its creation time. So we store the time of each route's newest recovered message, and
 `capacity` counts only later messages.
 """
 
@@ -14,8 +14,9 @@ from ciphermq.client.outbox import marks
 
 
 def note(rows: Iterable[tuple[bytes, int]]) -> Operation[None]:
-    """Record that the rows with these ids and routes are recovered. The caller has the relay's
-    lock.
+    """Record that the rows with these ids and routes were put back for sending.
+
+    The caller holds the relay's lock.
     """
     newest = {route: base for base, route in sorted(rows)}
     for route, base in newest.items():
@@ -26,8 +27,10 @@ def note(rows: Iterable[tuple[bytes, int]]) -> Operation[None]:
 
 
 def counted_from(route: int) -> Operation[bytes]:
-    """Return a bound above the ids of a route's recovered messages, or empty bytes if it has
-    none."""
+    """Return the lowest id that counts towards a route's `max_messages`.
+
+    It is above the ids of all messages that were put back, and is empty if there are none.
+    """
     added_ms = yield from marks.read(marks.RECOVERED.format(route))
     if not isinstance(added_ms, int) or not 0 < added_ms < 2**48 - 1:
         return b""

@@ -7,9 +7,10 @@ crash between the two. So it writes the message into the same database, in the s
         db.execute("INSERT INTO orders ...")
         outbox.add(b"...", to="billing")
 
-A relay (`Client.relay`), in this process or another, does the rest: it seals the message, commits
-the sealed bytes, sends them until they are confirmed, and deletes them. After a crash at any point
-it continues with the same bytes, which broker and receivers deduplicate by their id::
+A relay (`Client.relay`), in this process or another, does the rest: it seals (encrypts and signs)
+the message, commits the sealed bytes, sends them until they are confirmed, and deletes them. After
+a crash at any point it continues with the same bytes, which broker and receivers deduplicate by
+their id::
 
     before the sealed bytes are committed    nothing was sent; they are sealed anew
     after that, before the confirmation      the same bytes go again and are stored once
@@ -19,10 +20,11 @@ The broker remembers ids for ten minutes. Bytes that are sent again later may be
 time; a receiver's Inbox drops them. Sealed messages can be sent at any later time, unless their
 time to live has expired. Expired messages are moved to `failed`.
 
-With an `identity`, `add` encrypts each row (`data_keys`) and gives its messages their ids. Such a
-row stays until its batch is confirmed or, with `receipts`, until its receiver has answered
-(`resending`). Without an `identity`, only the file's mode (0600) protects waiting messages. Sealing
-overwrites their plaintext in the file. The copy in SQLite's log is wiped when the relay is idle.
+With an `identity`, `add` encrypts each row (see the module `data_keys`) and gives its messages
+their ids. Such a row stays until its batch is confirmed or, with `receipts`, until its receiver has
+answered (see `resending`). Without an `identity`, only the file's mode (0600) protects waiting
+messages. Sealing overwrites their plaintext in the file. The copy in SQLite's log is wiped when the
+relay is idle.
 """
 
 from __future__ import annotations
@@ -70,8 +72,8 @@ class Outbox(OutboxBase):
         where: A file for the Outbox alone, created if needed, or the application's own connection.
             A connection keeps its settings, which decide how durable a commit is.
         identity: The sender's `Identity`, its directory or its name, as for `connect`. Messages are
-            then encrypted in the database, and `add` returns their ids. None: they are readable
-            there until they are sealed.
+            then encrypted in the database, and `add` returns their ids. With None, they are
+            readable in the database until a relay encrypts them for sending.
         receipts: True, or a `Receipts` with other settings: keep each message until its receiver
             returns a receipt, and send it again if none comes. It needs `identity`.
         timeout: How long to wait for another process that is writing to the file.
@@ -97,7 +99,7 @@ class Outbox(OutboxBase):
         keys = None if identity is None else adding_key(identity)
         policy = receipts_policy(receipts, identity)
         if keys is not None:
-            keys.get()  # make the data key now, not later while the database is locked
+            keys.get()  # make the row encryption key now, not later while the database is locked
         db = self._db = SqliteStore(
             where,
             name="outbox",
@@ -164,14 +166,16 @@ class Outbox(OutboxBase):
             routing_key: The routing key for `exchange`.
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
-            ttl: The time to live, counted from now. None: no expiry.
+            ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
-            key: Messages with the same key, receiver and queue take effect in order: each leaves
-                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
-            on_reject: What its `key` does if the receiver rejects the message: `"continue"` with
-                the next one, or `"hold"` until a redrive has made it done or it is cancelled.
+            key: An ordering key. Messages with the same key, receiver and queue take effect in
+                order: each is sent only when the one before has its receipt. A key needs receipts,
+                and can't be combined with `ttl`.
+            on_reject: What happens to later messages with the same `key` if the receiver rejects
+                this one. With `"continue"`, they are sent. With `"hold"`, they wait until this
+                message is redriven and done, or is cancelled.
 
         Returns:
             The `Message.id` that its receivers will see; None if the Outbox has no `identity`.
@@ -219,7 +223,7 @@ class Outbox(OutboxBase):
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
-            ttl: The time to live, counted from now. None: no expiry.
+            ttl: The time to live, counted from now, or None for no expiry.
             source: A name for where the messages were read from.
             position: How far `source` has been read. It is stored in the same transaction, so that
                 `Outbox.position` tells where to continue after a crash.
@@ -252,7 +256,8 @@ class Outbox(OutboxBase):
     def encrypt_waiting(self) -> int:
         """Encrypt the rows from before the Outbox got its `identity`, so that a relay sends them.
 
-        Call it once, not at each start: it vouches for every plaintext row, whoever has written it.
+        Call it once, not at each start. It makes every unencrypted row count as genuine, whoever
+        has written that row.
 
         Returns:
             The number of their messages.

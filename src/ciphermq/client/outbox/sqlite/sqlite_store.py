@@ -39,8 +39,10 @@ queue for that lock: a waiting connection just tries again every 0.1 s.
 
 
 class SqliteOutboxStore(OutboxStore[SqliteStore]):
-    """An Outbox's tables in SQLite. The store holds no connection itself, so that the threads of a
-    service can share one store, and so one data key.
+    """An Outbox's tables in SQLite.
+
+    The store holds no connection itself. So the threads of a service can share one store, and with
+    it one row encryption key.
     """
 
     def __init__(
@@ -51,8 +53,10 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
         receipts: Receipts | None,
         now: Callable[[], float] | None = None,
     ) -> None:
-        """Create a store. `connect` provides the connection for `read` and `write`. `path` is None
-        for a database in memory.
+        """Create a store.
+
+        `connect` provides the connection for `read` and `write`. `path` is None for a database in
+        memory.
         """
         super().__init__(keys, receipts, now)
         self._path = path
@@ -161,7 +165,8 @@ class SqliteOutboxStore(OutboxStore[SqliteStore]):
         return int(seq)
 
     def _require_order_table(self) -> Operation[None]:
-        # The result is not cached, because a rollback would remove the new table again.
+        # Check each time whether the table exists, because a rollback would remove a table that we
+        # have just created.
         if not (yield from key_order.has_table()):
             for statement in ORDER.split(";"):
                 yield Sql(statement)

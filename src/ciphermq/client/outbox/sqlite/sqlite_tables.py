@@ -120,7 +120,7 @@ _RECEIPTS: Final = """
     INSERT INTO ciphermq_outbox_relay VALUES ('', '')
 """
 SCHEMA: Final = (_TABLES, _DELAYS, _RECEIPTS)
-"""A script for each version. `relay_operations` explains the columns."""
+"""One SQL script for each schema version. The module `relay_operations` explains the columns."""
 
 RETAINED: Final = """
     CREATE TABLE IF NOT EXISTS ciphermq_outbox_retained (
@@ -138,7 +138,9 @@ RETAINED: Final = """
         UNIQUE (id, route)
     )
 """
-"""A relay creates this table. It doesn't raise the schema version, which 2.0.0b2 would refuse."""
+"""The table for the payloads of failed messages. A relay creates it without raising the schema
+version, because release 2.0.0b2 would refuse a higher version.
+"""
 
 KEPT: Final = """
     CREATE TABLE IF NOT EXISTS ciphermq_outbox_kept_key (id BLOB PRIMARY KEY, sealed BLOB NOT NULL);
@@ -169,7 +171,9 @@ KEPT: Final = """
     ) WITHOUT ROWID;
     CREATE INDEX IF NOT EXISTS ciphermq_outbox_rejected_by_time ON ciphermq_outbox_rejected (at_ms)
 """
-"""The relay of an encrypted Outbox creates these tables. They don't raise the schema version."""
+"""The tables for payloads that are kept after their receipts, and for rejected messages. The relay
+of an encrypted Outbox creates them, without raising the schema version.
+"""
 
 ORDER: Final = """
     CREATE TABLE ciphermq_outbox_order (
@@ -184,7 +188,9 @@ ORDER: Final = """
     CREATE INDEX ciphermq_outbox_order_by_route ON ciphermq_outbox_order (route) WHERE state < 2;
     CREATE INDEX ciphermq_outbox_order_open ON ciphermq_outbox_order (digest, place) WHERE state = 1
 """
-"""The first message with a key creates this table. It doesn't raise the schema version."""
+"""The table for ordering keys. Adding the first message with a key creates it, without raising the
+schema version.
+"""
 
 _FOUND_TABLES: Final = {
     key_order.FIND_TABLE: key_order.TABLE,
@@ -217,7 +223,10 @@ def _for_sqlite(statement: str) -> tuple[str, list[int]]:
 
 
 def _write_rows(store: SqliteStore, statement: Sql) -> Rows:
-    """Run a write whose parameters are all arrays in one ``unnest``, which SQLite lacks."""
+    """Run a write that takes its rows from PostgreSQL's ``unnest``, which SQLite lacks.
+
+    All of the statement's parameters must be arrays in that one ``unnest``.
+    """
     returns = statement.text.endswith(_RETURNING)
     before, names, after = _UNNEST.split(without_hints(statement.text).removesuffix(_RETURNING))
     columns = ", ".join(f"column{n} AS {name}" for n, name in enumerate(names.split(","), 1))
@@ -260,11 +269,13 @@ def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
 
 
 class _Witness:
-    """Records the database's progress in the relay's lock file, so that a restore can be detected.
+    """Notes the database's progress in the relay's lock file, to detect a restore from a backup.
 
-    A backup may include the lock file, so the note also identifies that file and the machine's
-    boot. The note is not synced to disk, because a missing or old note only makes the next relay
-    skip numbers.
+    If the next relay finds that the database doesn't match the note, it may have been restored.
+
+    A backup may include the lock file, so the note also has that file's inode and the machine's
+    boot id. The note is not synced to disk, because a missing or old note is harmless: the next
+    relay just skips some message sequence numbers.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -299,14 +310,17 @@ class SqliteRelayDatabase:
     The active relay is the one that holds a file lock. The lock ends with its process, so no lease
     is needed.
 
-    A restore under a running relay reassigns the numbers of routes and rows. SQLite's `.restore`
-    raises the file's schema version, as does any change to the tables' definitions. So each
-    operation checks that version, and the relay reloads its state if the version has changed.
+    An operator may restore the database from a backup while a relay runs. The ids that the relay
+    has cached may then belong to other rows and destinations. SQLite's `.restore` raises the file's
+    schema version, as does any change to the tables' definitions. So each operation checks that
+    version, and the relay reloads its state if the version has changed.
     """
 
     def __init__(self, path: Path, *, standby: bool, keeps_payloads: bool = False) -> None:
-        """With `standby`, `acquire` returns False instead of raising while another relay is
-        active."""
+        """Prepare the connection, without opening it.
+
+        With `standby`, `acquire` returns False instead of raising while another relay is active.
+        """
         self.place = str(path)
         self._path = path
         self._standby = standby
@@ -338,7 +352,7 @@ class SqliteRelayDatabase:
     def acquire(self) -> bool:
         path, self._schema_version, self.deposed = self._path, None, False
         if self._is_stale:
-            self.open()  # the file may have been replaced, or may lack the unversioned tables
+            self.open()  # the file may have been replaced, or may lack the optional tables
             self._is_stale = False
         try:
             if self._lock is None:
