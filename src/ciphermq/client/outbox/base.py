@@ -299,7 +299,7 @@ class OutboxBase:
     def _state(self, message_id: str) -> Operation[MessageState]:
         if self._store.receipts is None:
             raise UsageError(
-                "only an Outbox with receipts follows single messages: make it with receipts=True"
+                "only an Outbox with receipts knows a message's state: make it with receipts=True"
             )
         return outcomes.state(message_id)
 

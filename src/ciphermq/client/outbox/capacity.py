@@ -156,7 +156,7 @@ def _count(number: int, route: Route, most: int, now_ms: int) -> Operation[_Rout
     since = dates.to_text(min(now_ms, int.from_bytes((oldest or b"")[:6], "big")))
     refusal = (
         f"the outbox holds {count} messages without a receipt for "
-        f"{route.routing_key or route.to[0]!r}, the oldest of {since}; max_messages is {most}. "
-        f"{why}"
+        f"{route.routing_key or route.to[0]!r}, the oldest added on {since}; max_messages is "
+        f"{most}. {why}"
     )
     return _refusing(refusal, rows, now_ms)

@@ -80,7 +80,8 @@ class SnapshotCheck:
             if horizon == self._seen != self._reported and dead_rows >= OUTBOX_DEAD_ROWS:
                 self._reported = horizon
                 _log.warning(
-                    "an old snapshot keeps the rows of past messages, so each message takes longer",
+                    "an old snapshot keeps PostgreSQL from vacuuming the outbox, so each message "
+                    "takes longer",
                     holder=holder,
                     dead_rows=dead_rows,
                     remedy="end that transaction, or wait until it ends",

@@ -651,7 +651,7 @@ class ActiveRelay:
         self._parts.wake()  # other routes may wait behind this one
         known = None if route is None else self._rows.routes.get(route)
         _log.warning(
-            "the outbox holds messages and retries them"
+            "messages can't be sent now: they stay in the outbox, and are retried"
             if pause
             else "the outbox moved messages to `failed`",
             receivers=list(known.to) if known else [],

@@ -361,8 +361,8 @@ class SqliteRelayDatabase:
         except BlockingIOError as error:
             if not self._standby:
                 raise StoreError(
-                    f"the outbox {path} is being relayed already, by this process or another: one "
-                    "at a time, or its messages would lose their order"
+                    f"the outbox {path} is being relayed already, by this process or another: run "
+                    "only one relay at a time, or its messages would lose their order"
                 ) from error
         except OSError as error:
             failure = StoreNotWritten(f"the outbox {path} can't be locked: {error.strerror}")
