@@ -44,7 +44,7 @@ IDENTITY_RECHECK: Final = 60.0  # limit
 certificate or a new decryption key.
 """
 
-_MOST_OPENED: Final = 4096
+_MAX_CACHED_KEYS: Final = 4096
 
 _log = get_logger("client")
 
@@ -186,7 +186,7 @@ class OpenedKeys:
     def known(self, key_id: bytes) -> RowKey | None:
         """Return the cached key, or None if it has not been verified against the current CRLs."""
         crls = self._identity.verifier.revocation_lists
-        if crls is not self._crls or len(self._keys) > _MOST_OPENED:
+        if crls is not self._crls or len(self._keys) > _MAX_CACHED_KEYS:
             self._keys, self._crls = {}, crls
         return self._keys.get(key_id)
 

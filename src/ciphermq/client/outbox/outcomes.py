@@ -130,7 +130,7 @@ def numbers(values: Iterable[int]) -> str:
     return ", ".join(str(int(each)) for each in values)
 
 
-def _explicit(bits: Bitmap) -> bytes:
+def _encoded_bits(bits: Bitmap) -> bytes:
     """Encode a bitmap so that it can be decoded without knowing the row's message count."""
     return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
@@ -191,7 +191,7 @@ class _Remainders:
     def of_failed(self, seq: int, base: bytes, bits: Bitmap) -> None:
         """Note that only the messages `bits` remain in a failed entry."""
         if bits:
-            self._failed.append((seq, _explicit(bits), bits.bit_count()))
+            self._failed.append((seq, _encoded_bits(bits), bits.bit_count()))
         else:
             self._released[seq] = base
 
@@ -423,7 +423,7 @@ def _cancel_copies(
                 "INSERT INTO ciphermq_outbox_failed"
                 " (route, count, code, detail, at_ms, id, bits) VALUES ($1::bigint, $2::bigint,"
                 " 'cancelled', $6::text, $3::bigint, $4::bytea, $5::bytea)",
-                *(route, bits.bit_count(), now_ms, base, _explicit(bits)),
+                *(route, bits.bit_count(), now_ms, base, _encoded_bits(bits)),
                 _CANCELLED_LATE if was_sent else _CANCELLED,
             )
     yield from left.store(key_holds.deleting(holds))
@@ -503,9 +503,9 @@ def settle(
         if kind == "rejected":
             bits = _bits(unsettled) & done
             if bits and earlier in replaceable:
-                replaced.append((_explicit(_bits(unsettled) & ~bits), base, earlier, unsettled))
+                replaced.append((_encoded_bits(_bits(unsettled) & ~bits), base, earlier, unsettled))
                 if trusted:
-                    outcomes.append((base, _explicit(bits), 1, receipt_id, now_ms))
+                    outcomes.append((base, _encoded_bits(bits), 1, receipt_id, now_ms))
                     settled += bits.bit_count()
                 else:
                     yield from _owe_again(base, bits, where, now_ms)
@@ -522,7 +522,7 @@ def settle(
         answered.append(_AnsweredRow(kind, seq, base, number, bool(bits & ~done), base in holds))
         for is_done, those in enumerate((bits & ~done, bits & done)):
             if those:
-                outcomes.append((base, _explicit(those), is_done, receipt_id, now_ms))
+                outcomes.append((base, _encoded_bits(those), is_done, receipt_id, now_ms))
         if kind == "owed":
             left.of_waiting(seq, count, _bits(unsettled) & ~bits, len(unsettled))
         else:
@@ -644,7 +644,7 @@ def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Op
         "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms, id, bits) VALUES"
         " ($1::bigint, $2::bigint, $3::text, $4::text, $5::bigint, $6::bytea, $7::bytea)",
         *(min(routes, default=0), bits.bit_count(), NoReceipt.code, _DONE_IN_DOUBT, now_ms),
-        *(base, _explicit(bits)),
+        *(base, _encoded_bits(bits)),
     )
     _log.warning(
         "the outbox moved messages to `failed`",

@@ -43,7 +43,7 @@ RECEIPTS_KEPT: Final = 7 * limits.DAY  # limit
 """How long an Outbox keeps a receipt, by default."""
 
 _DOUBLINGS: Final = 6
-_BACKLOG_READ: Final = 5.0
+_BACKLOG_READ_TIME: Final = 5.0
 """The seconds that a newly connected relay gets to read the receipts that are waiting for it,
 before it treats the lack of receipts as a sign of loss.
 """
@@ -149,7 +149,7 @@ class Evidence(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Heard:
+class _ReceiptHistory:
     news_at: float = -math.inf
     newest_ms: int = 0
     reached_ms: int = 0
@@ -165,7 +165,7 @@ class ResendSchedule:
     def __init__(self, policy: Receipts, now: float) -> None:
         self._policy = policy
         self._after = to_seconds(policy.resend_after)
-        self._heard: dict[Destination, _Heard] = {}
+        self._heard: dict[Destination, _ReceiptHistory] = {}
         self._listening_since = now
         self._losses = 0
         self._loss_at = -math.inf
@@ -178,23 +178,23 @@ class ResendSchedule:
 
     def receipt(self, where: Destination, reached_ms: int, *, settles: bool, now: float) -> None:
         """Note a verified receipt. `settles` says whether it was the first for some message."""
-        heard = self._heard.setdefault(where, _Heard())
+        heard = self._heard.setdefault(where, _ReceiptHistory())
         if reached_ms > heard.newest_ms:
             heard.newest_ms = reached_ms
             heard.recent.append((now + self._after, reached_ms))
         elif not settles:
             return
         heard.news_at = now
-        self._mature(heard, now)
+        self._count_older_receipts(heard, now)
 
     def evidence(self, route: Route, now: float) -> Evidence:
         """Return what the receipts so far show about a route's messages."""
         heard = [self._heard[each] for each in destinations(route) if each in self._heard]
         for each in heard:
-            self._mature(each, now)
+            self._count_older_receipts(each, now)
         return Evidence(
             max((each.reached_ms for each in heard), default=0),
-            now - self._listening_since >= min(self._after, _BACKLOG_READ)
+            now - self._listening_since >= min(self._after, _BACKLOG_READ_TIME)
             and all(now - each.news_at >= self._after for each in heard),
         )
 
@@ -213,6 +213,6 @@ class ResendSchedule:
         return True
 
     @staticmethod
-    def _mature(heard: _Heard, now: float) -> None:
+    def _count_older_receipts(heard: _ReceiptHistory, now: float) -> None:
         while heard.recent and heard.recent[0][0] <= now:
             heard.reached_ms = heard.recent.popleft()[1]

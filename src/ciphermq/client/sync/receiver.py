@@ -105,7 +105,7 @@ class Receiver:
         the client's thread.
         """
         self._closed = False
-        self._wait_lock = threading.Lock()
+        self._asking = threading.Lock()
         """The lock that a thread holds while it waits for messages. Only one thread waits at a
         time.
         """
@@ -213,7 +213,7 @@ class Receiver:
             raise UsageError("this receiver is closed")
         self._loop.check()
         deadline = None if self._timeout is None else clock.source.monotonic() + self._timeout
-        with self._wait_lock:
+        with self._asking:
             if clock.source.monotonic() - self._flushed_at > self._ack_interval:
                 self._flush_acks()
                 # If it is time, tell the broker that we are still working on the unacked messages,
@@ -460,12 +460,12 @@ class Receiver:
             self._loop.run(self._steps.close())
         # Skip the last check for missing messages if another thread is asking for a message,
         # because that thread may be checking already.
-        if isinstance(error, Exception | None) and self._wait_lock.acquire(blocking=False):
+        if isinstance(error, Exception | None) and self._asking.acquire(blocking=False):
             try:
                 if self._gaps.needs_last_check:
                     self._gaps.check(self._loop.run)
             finally:
-                self._wait_lock.release()
+                self._asking.release()
 
     def __enter__(self) -> Self:
         self._loop.call(self._source.start)

@@ -93,7 +93,7 @@ class Cancellation:
                 )
         self._note_sent_copies(named | held, named)
         self._cancel(held)
-        ordered = {base: named[base] for base in _held_first(found) if base in named}
+        ordered = {base: named[base] for base in _in_cancelling_order(found) if base in named}
         return self._cancel(ordered | named)
 
     def cancel_all(self) -> tuple[set[str], bool]:
@@ -104,7 +104,7 @@ class Cancellation:
         """
         found = self._store.read(_copies_by_route(self._routes))
         own = [row for row in found if row[0] is not None and row[1] in self._own]
-        asked = dict.fromkeys(_held_first(own), 0)
+        asked = dict.fromkeys(_in_cancelling_order(own), 0)
         for base, _, bits, *_ in own:
             # An entry that only blocks an ordering key (a hold) has no bitmap, and stands for one
             # message.
@@ -143,7 +143,7 @@ class Cancellation:
         return self.messages - before
 
 
-def _held_first(copies: Iterable[tuple[Any, ...]]) -> list[bytes]:
+def _in_cancelling_order(copies: Iterable[tuple[Any, ...]]) -> list[bytes]:
     """Return the ids in the order for cancelling: each ordering key's last message first.
 
     Cancelling a key's first message would release the next one, which could then be sent.

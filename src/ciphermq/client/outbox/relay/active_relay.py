@@ -221,7 +221,7 @@ class ActiveRelay:
             if self.tracker.awaited_by_keys:
                 await self.save_results()
             await self._report_stall()
-            await self._expire_held()
+            await self._expire_blocked()
             await self._admit_retries()
         worked = await self._send_sealed()
         if may_query and not self.closing:
@@ -266,7 +266,7 @@ class ActiveRelay:
         # Save the receipts first, or their messages would look overdue.
         if self.tracker.has_arrivals:
             await self.save_results()
-        for route, count, error in await self.tracker.review(self._is_held):
+        for route, count, error in await self.tracker.review(self._is_blocked):
             self._fail(route, error, pause=False, messages=count)
         self.polls.expect_rows()  # the review may have marked rows for resending
 
@@ -333,7 +333,7 @@ class ActiveRelay:
                 database.read, hold_sealing_keys(identity, lambda: database.place)
             )
 
-    async def _expire_held(self) -> None:
+    async def _expire_blocked(self) -> None:
         """Mark the expired rows of paused or blocked routes as failed.
 
         Expiry is normally checked when a row is put into a batch, but these rows don't get that
@@ -342,7 +342,10 @@ class ActiveRelay:
         if self._loop.time() < self._expire_at:
             return
         self._expire_at = self._loop.time() + _EXPIRE_INTERVAL
-        held = {*self.paused.until, *filter(self._is_held, {row.route for row in self.in_flight})}
+        held = {
+            *self.paused.until,
+            *filter(self._is_blocked, {row.route for row in self.in_flight}),
+        }
         if held and self._parts.client.confirmed_now_ms():
             await self.save_results()  # so that no confirmed or answered message fails as expired
             error = BatchExpired(_EXPIRED_HELD)
@@ -633,7 +636,7 @@ class ActiveRelay:
             return str(self.paused.errors[route])
         return str(self._parts.publisher.timeout_error("a batch waits", self._stream(route)))
 
-    def _is_held(self, route: int) -> bool:
+    def _is_blocked(self, route: int) -> bool:
         """Return whether a route's batches are currently blocked on the way to their queue."""
         return bool(self._unsent.get(route) or self._parts.publisher.refusal(self._stream(route)))
 

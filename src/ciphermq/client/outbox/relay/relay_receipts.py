@@ -257,20 +257,22 @@ class ReceiptTracker:
             routes = self._tables.reader.destinations.get(where, ())
             yield from self._tables.keys.answered(keyed, routes)
 
-    async def review(self, is_held: Callable[[int], bool]) -> list[tuple[int, int, CipherMQError]]:
+    async def review(
+        self, is_blocked: Callable[[int], bool]
+    ) -> list[tuple[int, int, CipherMQError]]:
         """Mark the messages whose receipts are overdue for resending, if it is time to check.
 
-        `is_held` tells whether a route's batches are blocked. Returns (route, number of messages,
+        `is_blocked` tells whether a route's batches are blocked. Returns (route, number of messages,
         error) for the messages that have failed.
         """
         if not self._overdue:
-            self._overdue.extend(await self._find_overdue(is_held))
+            self._overdue.extend(await self._find_overdue(is_blocked))
         if not (count := min(len(self._overdue), _REVIEWED_TOGETHER)):
             return []
         if not (at_ms := self._client.confirmed_now_ms()):
             self._overdue.clear()
             return []
-        evidence = self._evidence([self._overdue.popleft() for _ in range(count)], is_held)
+        evidence = self._evidence([self._overdue.popleft() for _ in range(count)], is_blocked)
         failures: list[tuple[int, int, CipherMQError]] = await self._write(
             self._review(evidence, at_ms)
         )
@@ -278,7 +280,7 @@ class ReceiptTracker:
             self._wake()
         return failures
 
-    async def _find_overdue(self, is_held: Callable[[int], bool]) -> list[int]:
+    async def _find_overdue(self, is_blocked: Callable[[int], bool]) -> list[int]:
         now = self._loop.time()
         if self._task is None or now < self._review_at:
             return []
@@ -293,7 +295,7 @@ class ReceiptTracker:
                 self._prune_at = now + _PRUNE_INTERVAL
         read = self._tables.database.read
         awaiting = outcomes.routes_where("again_ms > 0", oldest="receipts = 1")
-        if not (evidence := self._evidence(await self._in_thread(read, awaiting), is_held)):
+        if not (evidence := self._evidence(await self._in_thread(read, awaiting), is_blocked)):
             return []
         await self._probe_keys([route for route, each in evidence.items() if each.silent])
         return list(await self._in_thread(read, overdue.routes_to_review(evidence, now_ms())))
@@ -306,12 +308,14 @@ class ReceiptTracker:
                 await self._write(overdue.send_again(seqs))
             self._probe_at = self._loop.time() + to_seconds(self._policy.resend_after)
 
-    def _evidence(self, routes: list[int], is_held: Callable[[int], bool]) -> dict[int, Evidence]:
+    def _evidence(
+        self, routes: list[int], is_blocked: Callable[[int], bool]
+    ) -> dict[int, Evidence]:
         evidence, now = {}, self._loop.time()
         for number in routes:
             route = self._tables.routes.get(number)
             found = Evidence(0, True) if route is None else self._schedule.evidence(route, now)
-            evidence[number] = found._replace(silent=False) if is_held(number) else found
+            evidence[number] = found._replace(silent=False) if is_blocked(number) else found
         return evidence
 
     def _write(self, operation: Operation[Any]) -> Awaitable[Any]:

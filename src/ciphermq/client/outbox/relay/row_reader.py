@@ -235,7 +235,7 @@ class RowReader:
             except (RowForged, SenderRevoked) as error:
                 refused.append(WaitingMessages(route, [row], error=error))
             except CipherMQError as error:
-                if isinstance(error, IdentityError) and self._skips(row, error):
+                if isinstance(error, IdentityError) and self._skip_if_foreign(row, error):
                     continue
                 # This row may become readable later, so stop here: no later row may overtake it.
                 refused.append(WaitingMessages(route, [row], error=_held(row, error)))
@@ -259,7 +259,7 @@ class RowReader:
             self._search_at[route] = began + (clock.source.monotonic() - began) * _SEARCH_PAUSE
         return rows, are_all, has_keys
 
-    def _skips(self, row: StoredRow, error: IdentityError) -> bool:
+    def _skip_if_foreign(self, row: StoredRow, error: IdentityError) -> bool:
         """Return whether another identity has added this row.
 
         If so, all rows with the same encryption key are skipped from now on.
