@@ -397,7 +397,7 @@ class BrokerConnection:
             self.close("a nack was not stored")
 
     async def wait_settled(self, limit: float) -> None:
-        """Wait until `settled`.
+        """Wait until the broker has confirmed every ack and nack.
 
         Raises `WaitTimeout` after `limit` seconds, and `ConnectionLost` if the connection has
         ended.

@@ -95,8 +95,8 @@ class GroupFiles:
         """Remove the record of `group`. No error when there is none."""
         path = self._path(group)
         with disk.writing(self._directory):
-            # The mount's record can't be deleted, and would bring the group back. So we store a
-            # copy of the last record as a marker that the group was removed.
+            # A record in the identity's read-only mount can't be deleted, and would bring the group
+            # back. So we store a copy of the last record as a marker that the group was removed.
             if path.name in self._mounted() and (last := self.read(group)) is not None:
                 disk.make_private_directory(self._directory)
                 text = armour(_GROUP_LABEL, last)

@@ -399,8 +399,8 @@ class ScheduledKeys(SealingKeys):
         with locked(self.directory):
             seeds = read_seeds(self.directory, self._secret)
             *former, present = seeds.held
-            # A former seed is last used on the day when its successor is made. Drop the seed once
-            # that day, plus a margin of one day, is before `day`.
+            # Keys are derived from secret seeds. A replaced seed is last used on the day when its
+            # successor is made. Drop it once that day, plus a margin of one day, is before `day`.
             while former and (*former, present)[1].made_ms // DAY_MS + 1 < day:
                 del former[0]
             held = tuple(s._replace(seed=s.seed.advanced_to(day)) for s in (*former, present))

@@ -83,7 +83,7 @@ def first_day(directory: Path) -> int:
 
 
 def write_seeds(directory: Path, seeds: Seeds, password: bytes | None) -> None:
-    """Replace the file. The caller holds the directory's lock."""
+    """Replace ``seeds.json``. The caller holds the directory's lock."""
     stored = _StoredSeeds(_FORMAT, seeds.checked_ms, [_stored(s, password) for s in seeds.held])
     disk.write_file(directory / SEEDS, msgspec.json.encode(stored) + b"\n", replace=True)
 

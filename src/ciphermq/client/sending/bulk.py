@@ -104,7 +104,7 @@ class BulkSend:
             await self._batch_done.wait()
 
     async def _send(self, body: Body) -> None:
-        """Seal and send one batch, once the window has capacity."""
+        """Encrypt and send one batch, once the limit on unconfirmed batches allows it."""
         async with self._stream.reserve():
             if self._error is not None:
                 return

@@ -35,7 +35,7 @@ class StreamNumbers:
     __slots__ = ("confirmed", "next", "stream")
 
     def __init__(self, stream: bytes = b"", following: int = 1, confirmed: Spans = ()) -> None:
-        """Resume the given stream, or begin a new one if there are no arguments."""
+        """Resume the given sequence, or begin a new one if there are no arguments."""
         self.stream = stream or new_stream(now_ms())
         self.next = following
         """The number of the next message."""

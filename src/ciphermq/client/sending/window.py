@@ -275,7 +275,7 @@ class PublishWindow:
             self._refused, self._restart = False, True
 
     def _discard_if_empty(self, stream: Hashable) -> None:
-        """Forget a stream's refusal if it has no batches left, since it may never be used again."""
+        """Forget the refusal of a sender with no batches left, since it may never send again."""
         if stream in self._refused_streams:
             batches = chain(self.waiting, self._sent.values())
             if not any(batch.stream == stream for batch in batches):

@@ -490,7 +490,7 @@ class _ThreadMessages:
         self.work: Message | Batch | None = None
 
     def take(self) -> Message | Batch | None:
-        """Remove and return the current message, which the caller must settle."""
+        """Remove and return the current message, which the caller must ack or nack."""
         work, self.work = self.work, None
         return work
 

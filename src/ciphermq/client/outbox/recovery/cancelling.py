@@ -117,7 +117,7 @@ class Cancellation:
     def _note_sent_copies(
         self, asked: Mapping[bytes, Bitmap], named: Mapping[bytes, Bitmap]
     ) -> None:
-        """Fill `sent_copies`. This must run before the cancellation deletes the copies' rows."""
+        """Note which messages may be dead letters, before the cancellation deletes their rows."""
         rejections = self._store.read(rejected_messages.find(list(asked)))
         copies = [(*row, False) for row in self._store.read(_sent_copies(list(named)))]
         copies += [(each.base, each.route, each.bits, True) for each in rejections]

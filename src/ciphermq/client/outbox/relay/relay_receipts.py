@@ -206,7 +206,7 @@ class ReceiptTracker:
 
     @property
     def is_review_due(self) -> bool:
-        """Whether `review` would query the tables now."""
+        """Whether it is time for `review` to look for overdue receipts."""
         return self.started and (self.is_reviewing or self._loop.time() >= self._review_at)
 
     @contextmanager
@@ -262,8 +262,8 @@ class ReceiptTracker:
     ) -> list[tuple[int, int, CipherMQError]]:
         """Mark the messages whose receipts are overdue for resending, if it is time to check.
 
-        `is_blocked` tells whether a route's batches are blocked. Returns (route, number of messages,
-        error) for the messages that have failed.
+        `is_blocked` tells whether a route's batches are blocked. Returns (route, number of
+        messages, error) for the messages that have failed.
         """
         if not self._overdue:
             self._overdue.extend(await self._find_overdue(is_blocked))
