@@ -21,11 +21,11 @@ _OUR_TABLES: Final = {
     # Look only in the current schema. Tables in a later schema of the search_path may hold another
     # application's messages.
     "postgresql": "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname = current_schema()"
-    " AND tablename ~ '^ciphermq_(inbox|outbox|service)_' AND tablename !~ '_schema$'",
+    " AND tablename ~ '^ciphermq_(inbox_|outbox_|service_|claims$)' AND tablename !~ '_schema$'",
     # Don't empty the table `ciphermq_outbox_relay`. Its single row is inserted only when the table
     # is created, so it would stay missing.
     "sqlite": "SELECT name FROM sqlite_master WHERE type = 'table'"
-    " AND name REGEXP '^ciphermq_(inbox|outbox|service)_(?!schema$|relay$)'",
+    " AND name REGEXP '^ciphermq_((inbox|outbox|service)_(?!schema$|relay$)|claims$)'",
 }
 
 

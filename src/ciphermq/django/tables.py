@@ -10,11 +10,12 @@ from django.db.migrations.operations.base import Operation
 from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES as OUTBOX_TABLES
+from ciphermq.service.postgres.claims import CLAIM_TABLES
 from ciphermq.service.postgres.database import HISTORY_TABLES as SERVICE_TABLES
 
 APP_LABEL: Final = "ciphermq"
 
-_TABLE_SETS: Final = (OUTBOX_TABLES, INBOX_TABLES, SERVICE_TABLES)
+_TABLE_SETS: Final = (OUTBOX_TABLES, INBOX_TABLES, SERVICE_TABLES, CLAIM_TABLES)
 
 
 def belong_in(connection: Any) -> bool:

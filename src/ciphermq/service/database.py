@@ -27,6 +27,7 @@ from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import enclosing, outside_writes
 from ciphermq.service.call_slots import CallSlots
+from ciphermq.service.claims.store import ClaimStore
 
 T = TypeVar("T")
 
@@ -71,6 +72,9 @@ class ServiceDatabase(ABC):
 
     is_local: ClassVar[bool]
     """Whether only processes on this machine can share the database's Inbox."""
+
+    orm: object = None
+    """The `OrmSource` that provides the connections, or None if the service has no ORM."""
 
     def __init__(self, identity: Callable[[], Identity], receipts: Receipts) -> None:
         self.identity = identity
@@ -140,6 +144,16 @@ class ServiceDatabase(ABC):
     @abstractmethod
     def inbox(self) -> AbstractContextManager[Any]:
         """Return a block that yields the Inbox for a receiver in this thread."""
+
+    def inbox_for_threads(self) -> AbstractContextManager[Any]:
+        """Return a block that yields the Inbox for a handler with `transaction=False`. Any thread
+        may use that Inbox.
+        """
+        return self.inbox()
+
+    @abstractmethod
+    def claims(self) -> ClaimStore:
+        """Return the claims of handlers with `transaction=False`. This opens nothing."""
 
     @abstractmethod
     def prune_inbox(self, remember: float) -> AsyncIterator[int]:
@@ -218,9 +232,9 @@ def claim_outbox(name: str, remedy: str) -> Operation[None]:
 
 
 class cancellable:  # noqa: N801 - used like a function
-    """A block during which the call's timeout uses `cancel` to end the running statement."""
+    """A block during which the call's timeout uses `cancel` to end a statement or a task."""
 
-    def __init__(self, call: HandlerCall, cancel: Callable[[], None]) -> None:
+    def __init__(self, call: HandlerCall, cancel: Callable[[], object]) -> None:
         self._call = call
         self._cancel = cancel
 

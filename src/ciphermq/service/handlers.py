@@ -26,7 +26,7 @@ SERVICE_MAX_SIZE: Final = limits.MIB  # limit
 """The largest payload that a service's handler accepts by default. An Outbox sends none larger."""
 
 SERVICE_MAX_CONCURRENCY: Final = 1000  # limit
-"""The highest `concurrency` of a service's handler. Each call has a connection to PostgreSQL."""
+"""The highest `concurrency` of a service's handler. Each call takes a connection or a thread."""
 
 SERVICE_MAX_BATCH: Final = 1024  # limit
 """The highest `batch` of a service's handler. If one call fails, all calls of its batch are
@@ -47,6 +47,7 @@ class HandlerDefinition:
     function: Callable[..., Any]
     decode: Decoder
     takes_message: bool
+    has_transaction: bool
     senders: list[str]
     queue: str
     is_group: bool
@@ -82,6 +83,7 @@ def define(
     group: object,
     exchange: object,
     routing_key: object,
+    transaction: object,
     concurrency: object,
     batch: object,
     key: Callable[[Any], Hashable] | None,
@@ -90,7 +92,8 @@ def define(
     max_size: object,
 ) -> HandlerDefinition:
     """Check the arguments of `Service.handler`. Raises `UsageError`."""
-    takes_message = _takes_message(function)
+    has_transaction = arguments.flag("transaction", transaction)
+    takes_message = _takes_message(function, has_transaction=has_transaction)
     arguments.callback("key", key)
     if key is not None and (is_async(key) or not accepts(key, 1)):
         raise arguments.wrong("key", "a plain function that takes the payload", key)
@@ -103,6 +106,11 @@ def define(
         raise arguments.wrong("batch", "a number of messages, such as 64", batch)
     if (together := arguments.count("batch", batch, 1)) > SERVICE_MAX_BATCH:
         raise arguments.wrong("batch", f"at most {SERVICE_MAX_BATCH}", batch)
+    if together > 1 and not has_transaction:
+        raise UsageError(
+            "`batch` lets messages share a transaction, and with `transaction=False` there is "
+            "none: leave out `batch`, and give `concurrency` for more calls at a time"
+        )
     if topic is not None:
         if queue is not None or group is not None or exchange or routing_key:
             raise UsageError(
@@ -114,6 +122,7 @@ def define(
         function=function,
         decode=decoder_for(_payload_type(function)),
         takes_message=takes_message,
+        has_transaction=has_transaction,
         senders=arguments.names("senders", senders),
         queue=_queue(inbox, queue, group),
         is_group=group is not None,
@@ -129,22 +138,46 @@ def define(
     return definition
 
 
-def _takes_message(function: Callable[..., Any]) -> bool:
-    counts = _argument_counts(function, (2, 3))
-    names = [each.name for each in signatures.parameters(function)] if counts else []
-    if not counts or names[1:2] == ["message"]:
-        raise UsageError("its parameters must be (payload, db) or (payload, db, message)")
+def _takes_message(function: Callable[..., Any], *, has_transaction: bool) -> bool:
+    """Check the function's parameters, and return whether it takes the message as its last."""
+    position = 2 if has_transaction else 1
+    counts = _argument_counts(function, (position, position + 1))
+    names = _parameter_names(function)
+    if has_transaction and (not counts or names[1:2] == ["message"]):
+        raise UsageError(
+            "its parameters must be (payload, db) or (payload, db, message). If it calls another "
+            "system and needs no `db`, give `transaction=False`, and take (payload) or "
+            "(payload, message)"
+        )
+    wants_db = "db" in names or _takes_connection(names)
+    if not has_transaction and (wants_db or not counts or not names):
+        raise UsageError(
+            "with `transaction=False` it gets no `db`, so its parameters must be (payload) or "
+            "(payload, message). To write, use `service.transaction()` or your ORM, as in a view"
+        )
     if len(counts) == 1:
-        return counts == [3]
-    if len(names) < 3 or names[2] == "message":
-        return len(names) > 2
-    # A decorator with `*args` accepts both counts. It may pass the message on as the third
-    # argument, or supply that argument itself. So we judge by the third parameter's default and
-    # annotation.
-    third = signatures.parameters(function)[2]
-    is_needed = third.default is third.empty and third.kind is third.POSITIONAL_OR_KEYWORD
-    is_untyped = third.annotation in (third.empty, Any, "Any")
-    return is_needed and (is_untyped or "Message" in str(third.annotation))
+        return counts == [position + 1]
+    if len(names) <= position or names[position] == "message":
+        return len(names) > position
+    # A parameter with a default, or a decorator with `*args`, accepts both counts. The decorator
+    # may pass the message on, or supply that argument itself. So we judge by the parameter's
+    # default and annotation.
+    last = signatures.parameters(function)[position]
+    is_needed = last.default is last.empty and last.kind is last.POSITIONAL_OR_KEYWORD
+    is_untyped = last.annotation in (last.empty, Any, "Any")
+    return is_needed and (is_untyped or "Message" in str(last.annotation))
+
+
+def _parameter_names(function: Callable[..., Any]) -> list[str]:
+    try:
+        return [each.name for each in signatures.parameters(function)]
+    except ValueError:  # some built-in functions have no signature
+        return []
+
+
+def _takes_connection(names: list[str]) -> bool:
+    """Return whether the second parameter has one of the other usual names for `db`."""
+    return len(names) > 1 and names[1] in ("session", "connection", "conn")
 
 
 def _backoff(function: Callable[[int], Seconds] | None, handler: str) -> HandlerBackoff | None:

@@ -20,10 +20,12 @@ from ciphermq.client.receiving.calls.handling import check_result
 from ciphermq.client.receiving.messages import Message
 from ciphermq.service import topology
 from ciphermq.service.attempt_counts import CrashIsolation
-from ciphermq.service.call_slots import most_calls
+from ciphermq.service.call_slots import CallSlots, most_calls
+from ciphermq.service.calls.claimed_calls import ClaimedCaller
 from ciphermq.service.calls.handler_calls import HandlerCaller
 from ciphermq.service.calls.shared_calls import SharedTransactionCaller
 from ciphermq.service.calls.worker import QueueWorker
+from ciphermq.service.claims.holder import ClaimHolder
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import (
     HandlerDefinition,
@@ -68,17 +70,11 @@ class ServiceRunner:
         self._loop = asyncio.get_running_loop()
         self.opened: asyncio.Future[None] = self._loop.create_future()
         """Done once the application can use the database."""
-        isolation = CrashIsolation()
+        self._isolation = CrashIsolation()
+        self._claims = ClaimHolder(database.claims())
+        self._claimed_slots = CallSlots()
         self._workers = [
-            QueueWorker(
-                each,
-                (SharedTransactionCaller if each.batch > 1 else HandlerCaller)(
-                    each, database, self.metrics, isolation, self._failed
-                ),
-                database,
-                self.metrics,
-            )
-            for each in handlers
+            QueueWorker(each, self._caller_for(each), database, self.metrics) for each in handlers
         ]
         self._on_start = on_start
         self._connect = connect
@@ -89,6 +85,14 @@ class ServiceRunner:
         self._stack = AsyncExitStack()
         self._ending = asyncio.Event()
         self._error: BaseException | None = None
+
+    def _caller_for(self, handler: HandlerDefinition) -> HandlerCaller:
+        common = (handler, self.database, self.metrics, self._isolation, self._failed)
+        if not handler.has_transaction:
+            return ClaimedCaller(*common, claims=self._claims, slots=self._claimed_slots)
+        if handler.batch > 1:
+            return SharedTransactionCaller(*common)
+        return HandlerCaller(*common)
 
     def _failed(self, error: Exception, message: Message) -> None:
         self.on_error(error, message)
@@ -121,7 +125,8 @@ class ServiceRunner:
             if http is not None:
                 probes = serving_probes(http, self.why_not_ready, self.metrics_page)
                 await stack.enter_async_context(probes)
-            slots = most_calls(each.handler.concurrency for each in self._workers)
+            handlers = (each.handler for each in self._workers)
+            slots = most_calls(each.concurrency for each in handlers if each.has_transaction)
             await stack.enter_async_context(self.database.pooling(slots))
             supervisor = self._spawn(self._supervise())
             try:
@@ -167,6 +172,8 @@ class ServiceRunner:
     async def _start(self) -> Client:
         stack = self._stack
         outbox = await retrying("its database", partial(in_daemon_thread, self.database.open))
+        if not all(each.handler.has_transaction for each in self._workers):
+            await retrying("its database", partial(in_daemon_thread, self._claims.store.open))
         for function in self._on_start:
             await retrying("its database", partial(self._call_at_start, function))
         monitor = self._monitor = RelayMonitor(outbox)

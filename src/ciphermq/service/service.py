@@ -58,7 +58,12 @@ seconds.
 """
 
 _Result = Awaitable[None] | None
-H = TypeVar("H", bound=Callable[[Any, Any], _Result] | Callable[[Any, Any, Any], _Result])
+H = TypeVar(
+    "H",
+    bound=Callable[[Any], _Result]
+    | Callable[[Any, Any], _Result]
+    | Callable[[Any, Any, Any], _Result],
+)
 S = TypeVar("S", bound=Callable[[Any], _Result])
 
 
@@ -129,6 +134,7 @@ class Service:
         group: str | None = None,
         exchange: str | None = None,
         routing_key: str = "",
+        transaction: bool = True,
         concurrency: int | None = None,
         batch: int = 1,
         key: Callable[[Any], Hashable] | None = None,
@@ -152,16 +158,22 @@ class Service:
             group: A group of which the service is a member, instead of `queue`.
             exchange: An exchange to bind the queue to, and to accept messages from.
             routing_key: The binding's key, or its pattern for a topic exchange.
-            concurrency: How many messages are handled at a time. By default on PostgreSQL, the
-                handler has one call of its own, and shares three more with the service's other
-                such handlers. A SQLite file allows only 1, and an ORM on SQLite uses only 1.
+            transaction: Pass False for a function that calls another system, such as a mail server.
+                It then takes `(payload)` or `(payload, message)`, and runs without a transaction,
+                like a view. Its message is recorded as done when it returns. This gives up exactly
+                once: the function runs again if it fails, or if its worker dies or loses the
+                database before that record. Can't be combined with `batch`.
+            concurrency: How many messages are handled at a time. By default, the handler has one
+                call of its own, and shares three more with the service's other such handlers. In a
+                transaction, a SQLite file allows only 1, and an ORM on SQLite uses only 1.
             batch: How many waiting messages may share one transaction, and so its locks. If one
                 call fails, each call is repeated in its own transaction, which also repeats its
                 effects outside the database.
             key: A function that returns the key of a payload. Messages with the same key are
                 handled in order, and only one replica consumes at a time.
             timeout: How long a call may take. A call that takes longer is rolled back, and counts
-                as failed.
+                as failed. With `transaction=False`, a plain function can't be stopped: no other
+                call for its message starts meanwhile, and the message is done if it returns.
             backoff: A function that takes the number of a message's failures, from 1, and returns
                 how long to wait before the next attempt. The result is capped at a day. If the
                 function raises, or returns no duration of 0 or more, the default applies: a pause
@@ -187,6 +199,7 @@ class Service:
                     group=group,
                     exchange=exchange,
                     routing_key=routing_key,
+                    transaction=transaction,
                     concurrency=concurrency,
                     batch=batch,
                     key=key,
@@ -247,12 +260,14 @@ class Service:
 
     @staticmethod
     def schema_sql(since: int = 0) -> str:
-        """Return the statements for a service's own table in PostgreSQL, for a migration.
+        """Return the statements for a service's own tables in PostgreSQL, for a migration.
 
-        A service also needs the tables of `PostgresInbox` and `PostgresOutbox`.
+        The statements also create the table of claims unless it exists. Only handlers with
+        `transaction=False` use that table, and `since=1` adds it to a database that lacks it. A
+        service also needs the tables of `PostgresInbox` and `PostgresOutbox`.
 
         Args:
-            since: The table's current version in the database, or 0 if the table doesn't exist.
+            since: The current version of the service's tables, or 0 if they don't exist.
 
         Returns:
             One statement, which every driver can run.
@@ -260,9 +275,10 @@ class Service:
         Raises:
             UsageError: There is no such version.
         """
+        from ciphermq.service.postgres.claims import CLAIM_TABLES
         from ciphermq.service.postgres.database import HISTORY_TABLES
 
-        return HISTORY_TABLES.sql(since)
+        return HISTORY_TABLES.sql(since, if_missing=CLAIM_TABLES)
 
     # --- sending --------------------------------------------------------------------------------
 
@@ -270,7 +286,8 @@ class Service:
         """Begin a transaction. It commits unless its block raises.
 
         In a handler's own thread or task, the block is a savepoint of the handler's transaction,
-        and is committed together with that transaction.
+        and is committed together with that transaction. In a handler with `transaction=False`, the
+        block is a transaction of its own.
 
         Returns:
             A context manager that yields a connection. `with` gives the kind that a plain handler
@@ -575,7 +592,8 @@ class Service:
             self._runner = None
 
     def _check_functions(self, database: ServiceDatabase) -> None:
-        functions = [(each.function, each.concurrency) for each in self._handlers.values()]
+        with_db = (each for each in self._handlers.values() if each.has_transaction)
+        functions = [(each.function, each.concurrency) for each in with_db]
         for function, slots in (*functions, *((each, None) for each in self._on_start)):
             with handlers.naming(function):
                 is_async = handlers.starts_async(function, database.check_function)

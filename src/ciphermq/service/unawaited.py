@@ -11,7 +11,7 @@ import inspect
 import sqlite3
 import warnings
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache, wraps
 from typing import Any, TypeVar, cast
 
@@ -78,7 +78,10 @@ def watched(method: F) -> F:
 
 def requiring_await(db: object) -> AbstractContextManager[None]:
     """Return a block that raises `UsageError` at its end unless each coroutine that was given `db`
-    has run."""
+    has run. The block checks nothing if `db` is None, as for a handler with `transaction=False`.
+    """
+    if db is None:
+        return nullcontext()
     _watch_dropped_coroutines()
     return _AsyncWork(db)
 

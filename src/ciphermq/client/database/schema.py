@@ -96,12 +96,12 @@ class TableSet:
             "if that was done, check the database's name and the connection's search_path"
         )
 
-    def sql(self, since: int = 0) -> str:
+    def sql(self, since: int = 0, *, if_missing: TableSet | None = None) -> str:
         """Return the statements that upgrade version `since` to the current version, as one block.
 
         It must be one statement, because SQLAlchemy prepares whatever it gives to asyncpg. Other
         migration tools split the text at its semicolons, so the semicolons inside the block are
-        escaped.
+        escaped. The block also creates the tables of `if_missing`, unless they exist.
         """
         if not 0 <= since <= self.version:
             raise UsageError(
@@ -111,9 +111,16 @@ class TableSet:
         statements = list(self._statements(since))
         if self._entries and not since:
             statements.insert(0, _NO_SHADOW.format(name=self.name, entries=self._entries))
+        if if_missing is not None:
+            statements.append(if_missing._unless_present())  # noqa: SLF001
         body = "".join(f"{statement};\n" for statement in statements)
         block = f"BEGIN /* ; is a semicolon */\n{body}END"
         return body and f"DO E'{block.translate(_ESCAPES)}';\n"
+
+    def _unless_present(self) -> str:
+        """Return a PL/pgSQL statement that creates the tables if the search path has none."""
+        creation = "".join(f"{statement};\n" for statement in self._statements(0))
+        return f"IF to_regclass('{self._versions}') IS NULL THEN\n{creation}END IF"
 
     def create(self) -> Operation[None]:
         """Create or upgrade the tables. It changes nothing if they are up to date."""

@@ -66,6 +66,8 @@ class InboxBase(ABC):
 
     store_payloads: bool
     duplicates: int
+    is_thread_safe = False
+    """Internal: whether the threads of a blocking receiver may share this Inbox."""
     _trusts_entries = False
 
     def __init_subclass__(cls) -> None:

@@ -20,6 +20,8 @@ T = TypeVar("T")
 class RemoteInbox(InboxBase):
     """An Inbox that any thread may use, and whose methods have asynchronous variants."""
 
+    is_thread_safe = True
+
     @abstractmethod
     def is_outage(self, error: BaseException, message_id: str = "") -> bool:
         """Internal: probe the database, to find out whether an outage caused a handler's error.

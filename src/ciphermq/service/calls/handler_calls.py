@@ -106,7 +106,7 @@ class HandlerCaller(Settler):
     def call(self, source: CallSource, call: HandlerCall) -> Settlement:
         """Handle a message with a plain function, and return the message's settlement."""
         message = HandlerMessage(call.message, is_async=False)
-        has_history = _may_have_history(message)
+        has_history = may_have_history(message)
         # 1. Wait for a slot.
         with CallSlot(self.admission, call):
             # 2. A message that has been delivered before may have no attempt left.
@@ -115,7 +115,7 @@ class HandlerCaller(Settler):
             try:
                 # 3. Begin a transaction with the Inbox's entry, run the handler, and commit.
                 with (
-                    _MeasuredTransaction(call, self._metrics) as measured,
+                    MeasuredCall(call, self._metrics) as measured,
                     span_of(message),
                     self._database.handler_transaction(source.inbox, call) as db,
                 ):
@@ -135,14 +135,14 @@ class HandlerCaller(Settler):
     async def call_async(self, source: CallSource, call: HandlerCall) -> Settlement:
         """Do what `call` does, with a coroutine function."""
         message = HandlerMessage(call.message, is_async=True)
-        has_history = _may_have_history(message)
+        has_history = may_have_history(message)
         async with CallSlot(self.admission, call):
             if has_history:
                 instead = await in_thread(self._record_start, source, message)
                 if instead is not None:
                     return instead
             try:
-                with _MeasuredTransaction(call, self._metrics) as measured, span_of(message):
+                with MeasuredCall(call, self._metrics) as measured, span_of(message):
                     async with self._database.handler_transaction_async(source.inbox, call) as db:
                         await self._handle_async(self._decode(message), db, message)
             except Exception as error:  # noqa: BLE001 - the service's own faults are raised again
@@ -319,9 +319,10 @@ class HandlerCaller(Settler):
             key = handler.key(payload)  # raises the error that `key_of` has hidden
             hash(key)
             handling.check_result(key, "key function")
+        given = (payload, db) if handler.has_transaction else (payload,)
         if handler.takes_message:
-            return handler.function(payload, db, message)
-        return handler.function(payload, db)
+            return handler.function(*given, message)
+        return handler.function(*given)
 
     # --- recording attempts, which blocks -------------------------------------------------------
 
@@ -412,7 +413,7 @@ class HandlerCaller(Settler):
                 log("a handler failed", **self._names(message), exc_info=error)
 
     def _end_uncounted(self, message: Message) -> None:
-        if _may_have_history(message):
+        if may_have_history(message):
             # If this write fails, the next call that ends corrects the count.
             with suppress(InboxError):
                 self._database.update_history(self._history(message).end(settlements.release()))
@@ -463,9 +464,9 @@ class HandlerCaller(Settler):
         return {"handler": self._handler.name, "sender": message.sender, **names}
 
 
-class _MeasuredTransaction:
-    """Wraps a call's transaction: measures its duration, and marks the call for the check for hung
-    calls.
+class MeasuredCall:
+    """Wraps the handler's work and its commit: measures their duration, and marks the call for the
+    check for hung calls.
     """
 
     def __init__(self, call: HandlerCall, metrics: ServiceMetrics) -> None:
@@ -500,7 +501,8 @@ def _stack_of(thread: int) -> str:
     return " > ".join(reversed(calls))
 
 
-def _may_have_history(message: Message) -> bool:
+def may_have_history(message: Message) -> bool:
+    """Return whether this delivery or its sender says that the message was delivered before."""
     carrier = message.origin.carrier
     return message.redelivered or (carrier is not None and carrier.again)
 

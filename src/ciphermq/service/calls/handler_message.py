@@ -76,10 +76,14 @@ class HandlerMessage(Message):
         batch_id = new_reply_id(len(data))
         send = partial(self._reply, data, headers, content_type, batch_id)
         if self._sends_at_once:
-            return send()
+            return self._send_late(send)
         self._replies.append(send)
         reply_id = ids.message_id(batch_id, 0)
         return _HeldReply(reply_id) if self._is_async else reply_id
+
+    def _send_late(self, send: Callable[[], Any]) -> Any:
+        """Send a reply that the handler's own thread or task makes after the call has ended."""
+        return send()
 
     def send_replies(self, outcome: Settlement) -> None:
         """Send the held replies if the call has committed, or if `outcome` is the handler's own

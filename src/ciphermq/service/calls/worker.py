@@ -17,6 +17,7 @@ from ciphermq.client.receiving.gaps import MessageGap
 from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.errors import AccessRefused, Refused, Unfinished
 from ciphermq.service import topology
+from ciphermq.service.call_slots import SERVICE_SPARE_CALLS
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 from ciphermq.service.calls.group_key import GroupKeyWatch
 from ciphermq.service.calls.handler_calls import CallSource, HandlerCaller
@@ -45,7 +46,7 @@ timeout.
 """
 _ONE_HUNG: Final = 5
 """The service ends if any one call has run for this many times its timeout, because that call's
-transaction keeps its message locked.
+transaction or claim keeps every other worker from its message.
 """
 _HUNG_CHECKS: Final = 5
 """How many checks in a row must find a hung call. After a SIGSTOP, every call looks hung for a
@@ -67,7 +68,14 @@ class QueueWorker:
         metrics: ServiceMetrics,
     ) -> None:
         self.handler = handler
-        self.concurrency = database.slots(handler.concurrency)
+        if handler.has_transaction:
+            self.concurrency = database.slots(handler.concurrency)
+            self._is_async = starts_async(handler.function, database.check_function)
+            self._open_inbox = database.inbox
+        else:
+            self.concurrency = handler.concurrency or 1 + SERVICE_SPARE_CALLS
+            self._is_async = False  # `ClaimedCaller` starts a coroutine from a thread
+            self._open_inbox = database.inbox_for_threads
         self._caller = caller
         self._admission = caller.admission
         self._database = database
@@ -78,7 +86,6 @@ class QueueWorker:
         self._group_key: GroupKeyWatch | None = None
         self._receiving = False
         self._hung_checks = 0
-        self._is_async = starts_async(handler.function, database.check_function)
         caller.on_coroutine = self._switch_to_async
 
     def why_not_ready(self) -> str | None:
@@ -180,7 +187,7 @@ class QueueWorker:
                 await in_daemon_thread(partial(self._receive_blocking, client, loop))
                 if self._admission.is_stopping or not self._needs_async():
                     return
-            with self._database.inbox() as inbox:
+            with self._open_inbox() as inbox:
                 await self._run_receiver(client, loop, inbox, self._caller.dispatch_async)
         finally:
             self._receiving = False
@@ -201,7 +208,7 @@ class QueueWorker:
 
     def _receive_blocking(self, client: Client, loop: BorrowedLoop) -> None:
         try:
-            with self._database.inbox() as inbox:
+            with self._open_inbox() as inbox:
                 self._run_receiver(sync.Client(loop, client), loop, inbox, self._caller.dispatch)
         finally:
             django_connections.close_all()  # this thread is about to end

@@ -52,6 +52,7 @@ from ciphermq.service.postgres.application_session import (
 )
 from ciphermq.service.postgres.call_progress import CallProgress
 from ciphermq.service.postgres.cancelling import canceller, disconnecting
+from ciphermq.service.postgres.claims import PostgresClaims
 from ciphermq.service.postgres.connections import ApplicationPool, connections_of
 from ciphermq.service.postgres.django_idle import IdleDjangoConnections
 from ciphermq.service.postgres.inbox import ServiceInbox
@@ -87,6 +88,7 @@ class PostgresDatabase(ServiceDatabase):
             self._django = IdleDjangoConnections(where, self.call_slots, self._pool.login.shortage)
             self._pool.login.shortage.on_refusal(self._django.release)
         self._alchemy = where if isinstance(where, AlchemySource) else None
+        self.orm = where if isinstance(where, AlchemySource | DjangoSource) else None
         self._inbox = ServiceInbox(self._pool.login, prepare=not self._pool.is_applications)
         self._settings = KnownSettings()
         self._checking_login = threading.Lock()
@@ -192,6 +194,9 @@ class PostgresDatabase(ServiceDatabase):
     def inbox(self) -> AbstractContextManager[PostgresInbox]:
         self._inbox.connection.reserve()
         return nullcontext(self._inbox)
+
+    def claims(self) -> PostgresClaims:
+        return PostgresClaims(self._pool.login, self._inbox.connection)
 
     def prune_inbox(self, remember: float) -> AsyncIterator[int]:
         return self._inbox.prune_in_steps(remember)

@@ -30,8 +30,10 @@ from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
 from ciphermq.service.database import ServiceDatabase, claim_outbox
+from ciphermq.service.sqlite.claims import SqliteClaims
 from ciphermq.service.sqlite.file_identity import FileIdentity
 from ciphermq.service.sqlite.handler_queue import HandlerQueue
+from ciphermq.service.sqlite.locked_inbox import LockedInbox
 from ciphermq.service.sqlite.writers import WriterQueue
 
 T = TypeVar("T")
@@ -121,6 +123,17 @@ class SqliteDatabase(ServiceDatabase):
         )
         with closing(store), store.transaction():
             return perform_on(store, operation)
+
+    @contextmanager
+    def inbox_for_threads(self) -> Iterator[Inbox]:
+        with self._connect() as store, self._checking_file(LockedInbox(store.connection)) as inbox:
+            inbox.trust_entries()
+            yield inbox
+
+    def claims(self) -> SqliteClaims:
+        return SqliteClaims(
+            self._file, self.check_not_replaced, self._handlers, is_guest=self.is_guest
+        )
 
     async def prune_inbox(self, remember: float) -> AsyncIterator[int]:
         while count := await in_thread(self._prune_step, remember):

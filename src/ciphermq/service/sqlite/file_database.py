@@ -59,9 +59,12 @@ class SqliteFileDatabase(SqliteDatabase):
 
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
         if is_async:
-            refuse_async("define it without `async`")
+            refuse_async("define it without `async`, or give a handler `transaction=False`")
         if concurrency not in (None, 1):
-            raise UsageError("SQLite has one writer: leave out `concurrency`, or use PostgreSQL")
+            raise UsageError(
+                "SQLite has one writer: leave out `concurrency`, give `transaction=False` if the "
+                "handler waits for another system, or use PostgreSQL"
+            )
 
     @contextmanager
     def inbox(self) -> Iterator[Inbox]:

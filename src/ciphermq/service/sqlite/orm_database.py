@@ -78,6 +78,7 @@ class SqliteOrmDatabase(SqliteDatabase):
             outside_writes.watch_engine(source.engine)
             prepare_engine(source.engine)
         self._source = source
+        self.orm = source
         self._found: Path | None = None
 
     def _file(self) -> Path:

@@ -14,6 +14,7 @@ from ciphermq.service.calls.handler_calls import HandlerCaller, RollBack, span_o
 from ciphermq.service.calls.handler_message import HandlerMessage
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.service.orm.view_scope import as_in_async_view, as_in_view
 from ciphermq.testing.inline import marks, sending
 from ciphermq.testing.inline.database import InlineDatabase
 from ciphermq.testing.inline.marks import CommitStatus, SendMark
@@ -23,7 +24,8 @@ from ciphermq.testing.inline.queues import QueuedCopy, RecordedSend
 class InlineCall(HandlerCaller):
     """One call of a handler with one message. Errors of the handler or a commit hook are raised.
 
-    Once the call's transaction has committed, the queued message `copy` gets the outcome "done".
+    The queued message `copy` gets the outcome "done" once the call's transaction has committed, or
+    once a function with `transaction=False` has returned.
     """
 
     def __init__(
@@ -61,13 +63,22 @@ class InlineCall(HandlerCaller):
 
     def run(self) -> None:
         """Call a plain handler."""
-        with self._settling(is_async=False) as message, self._inline.calling() as db:
-            self._handle(self._decode(message), db, message)
-            self._entry = sending.mark(db)
+        with self._settling(is_async=False) as message:
+            if not self._handler.has_transaction:
+                with as_in_view(self._inline.orm()):
+                    self._handle(self._decode(message), None, message)
+                return
+            with self._inline.calling() as db:
+                self._handle(self._decode(message), db, message)
+                self._entry = sending.mark(db)
 
     async def run_async(self) -> None:
         """Call an async handler."""
         with self._settling(is_async=True) as message:
+            if not self._handler.has_transaction:
+                async with as_in_async_view(self._inline.orm()):
+                    await self._handle_async(self._decode(message), None, message)
+                return
             async with self._inline.calling_async() as db:
                 await self._handle_async(self._decode(message), db, message)
                 self._entry = await sending.mark_async(db)

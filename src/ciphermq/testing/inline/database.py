@@ -77,7 +77,7 @@ class InlineDatabase:
         """Return the `ServiceDatabase` that the service's `database` argument now resolves to."""
         if (pinned := _pinned.get()) and pinned.owner is self:
             return pinned.real
-        source = self._source()
+        source = self.orm()
         if isinstance(source, AlchemySource) and source.is_async and source.vendor == "sqlite":
             database = self._aiosqlite.setdefault(source, AiosqliteDatabase(source))
             return cast("ServiceDatabase", database)
@@ -88,7 +88,7 @@ class InlineDatabase:
 
         The test's context selects Flask's application, and a handler doesn't get that context.
         """
-        context.run(_pinned.set, _Pinned(self, self._source(), self.real()))
+        context.run(_pinned.set, _Pinned(self, self.orm(), self.real()))
 
     def watch_own_block(self) -> Callable[[], bool]:
         """Return a check of whether the current `Service.transaction` block is still open."""
@@ -102,17 +102,18 @@ class InlineDatabase:
         """
         if self._connection is not None and not getattr(self._connection, "closed", False):
             return self._connection
-        bind = getattr(self._source(), "bind", None)
+        bind = getattr(self.orm(), "bind", None)
         return bind if is_connection(bind) else None
 
     def differs_from(self, url: Any) -> bool:
         """Return whether the service uses a SQLAlchemy engine for another database than `url`."""
-        source = self._source()
+        source = self.orm()
         if not isinstance(source, AlchemySource) or self.test_connection() is not None:
             return False
         return bool(source.engine.url.database != url.database)
 
-    def _source(self) -> OrmSource | None:
+    def orm(self) -> OrmSource | None:
+        """Return the ORM that the service's `database` argument now resolves to, or None."""
         if (pinned := _pinned.get()) and pinned.owner is self:
             return pinned.source
         return sources.source_of(self.where) if sources.is_orm(self.where) else None
@@ -122,7 +123,7 @@ class InlineDatabase:
         if failures.library(connection) != "sqlalchemy":
             is_async = isinstance(driver_of(connection), AsyncDriver)
             return BorrowedConnection(connection, is_async=is_async)
-        source = self._source()
+        source = self.orm()
         if not isinstance(source, AlchemySource) or source.sessions is None:
             return AlchemySource(connection).wrap(connection)
         sessions: Callable[..., Any] = source.sessions
@@ -181,7 +182,7 @@ class InlineDatabase:
         return self.real().savepoint_async(borrowed)
 
     def _global_session_on(self, connection: object) -> AbstractContextManager[Any] | None:
-        source = self._source()
+        source = self.orm()
         if isinstance(source, AlchemySource) and source.bind is connection:
             return source.scope_transaction()
         return None
@@ -198,7 +199,7 @@ class InlineDatabase:
         if (connection := self.test_connection()) is not None:
             with self._in_test(connection, encloses=True) as db:
                 yield db
-        elif isinstance(source := self._source(), DjangoSource):
+        elif isinstance(source := self.orm(), DjangoSource):
             with (
                 _running_commit_hooks(source.connection()),
                 real.transaction() as db,

@@ -187,7 +187,13 @@ class InlineDispatcher:
         call = InlineCall(handler, service.database, send, copy)
         if (settlement := self._refusal(delivery)) is None:
             try:
-                await service.call(handler.function, call.run, call.run_async, blocks=self._blocks)
+                await service.call(
+                    handler.function,
+                    call.run,
+                    call.run_async,
+                    blocks=self._blocks,
+                    has_transaction=handler.has_transaction,
+                )
             except Requeue:
                 return
             except Exception:

@@ -258,12 +258,13 @@ class InlineService:
         asynchronous: _AsyncCall,
         *,
         blocks: bool,
+        has_transaction: bool = True,
     ) -> None:
         """Call `plain` or `asynchronous`, depending on whether `function` is async.
 
         With `blocks`, this coroutine never suspends, so it can run without an event loop.
         """
-        check = self.database.real().check_function
+        check = self.database.real().check_function if has_transaction else _allow_any_function
         if not handlers.starts_async(function, check):
             plain = partial(CallContext(self.database).run, plain)
             with suppress(handlers.ReturnsCoroutine):
@@ -311,6 +312,10 @@ class _AfterStart(ServiceTransaction):
     async def __aenter__(self) -> Any:
         await self._service.start(blocks=False)
         return await super().__aenter__()
+
+
+def _allow_any_function(*, is_async: bool) -> None:
+    """Stand in for `check_function`: a function without a `db` may be plain or async."""
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:

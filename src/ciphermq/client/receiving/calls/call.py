@@ -60,7 +60,7 @@ class HandlerCall:
     """Whether the call is in its transaction, or is about to begin it."""
     thread: int | None = None
     """The id of the thread that makes a plain call."""
-    cancel_statement: Callable[[], None] | None = None
+    cancel_statement: Callable[[], object] | None = None
     """Cancels the database statement that the handler is waiting for. This function doesn't
     block.
     """

@@ -1,0 +1,268 @@
+"""Makes the calls of a handler with `transaction=False`, each under a claim on its message.
+
+`ClaimedCaller.call` shows the whole call. It always runs in a worker thread, because taking the
+claim and recording the message block. For a coroutine function, that thread waits while the
+function runs in the service's event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from ciphermq._common import clock, django_connections
+from ciphermq._common.telemetry import get_logger
+from ciphermq._common.threads import in_thread
+from ciphermq.client.connection.backoff import Backoff
+from ciphermq.client.receiving import settlements
+from ciphermq.client.receiving.calls.call import HandlerCall
+from ciphermq.client.receiving.inbox_base import TransactionWork, refusal
+from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.settlements import Settlement
+from ciphermq.errors import BatchError, InboxError, Requeue
+from ciphermq.protocol import retry_policy
+from ciphermq.service.attempt_counts import CrashIsolation
+from ciphermq.service.call_slots import CallSlots
+from ciphermq.service.calls.admission import CallAdmission, CallSlot
+from ciphermq.service.calls.borrowed_loop import BorrowedLoop
+from ciphermq.service.calls.handler_calls import (
+    CallSource,
+    HandlerCaller,
+    MeasuredCall,
+    RollBack,
+    may_have_history,
+    span_of,
+)
+from ciphermq.service.calls.handler_message import HandlerMessage
+from ciphermq.service.claims.holder import ClaimHolder
+from ciphermq.service.claims.table import Claim
+from ciphermq.service.database import ServiceDatabase, cancellable, is_unavailable
+from ciphermq.service.handlers import HandlerDefinition, ReturnsCoroutine, is_async
+from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.service.orm.view_scope import as_in_async_view, as_in_view
+
+_LONGEST_COPY_DELAY: Final = 10.0
+"""The most seconds for which a copy is requeued when it meets a claim. With this delay, a dead
+worker's call is repeated within a minute.
+"""
+
+_log = get_logger("client")
+
+
+class ClaimedMessage(HandlerMessage):
+    """The message of a call with `transaction=False`.
+
+    The receiver takes a message away from a call that has timed out, but this kind of call is still
+    recorded if it returns. So the handler's own ack, nack or reject is noted here, whatever the
+    receiver has done meanwhile.
+    """
+
+    __slots__ = ("_is_acked",)
+
+    def __init__(self, message: Message, *, is_async: bool) -> None:
+        super().__init__(message, is_async=is_async)
+        self._is_acked = False
+
+    @property
+    def settled(self) -> bool:
+        return self._is_acked or self.requested_settlement is not None
+
+    def ack(self) -> None:
+        """Note the ack, which is sent once the message is recorded as done."""
+        self._is_acked = True
+
+    def _send_late(self, send: Callable[[], Any]) -> Any:
+        # `send` blocks until the event loop has done its work, so a task must not call it directly.
+        return in_thread(send) if self._is_async else send()
+
+
+class ClaimedCaller(HandlerCaller):
+    """Makes and settles the calls of one handler. Create this object in the service's event loop.
+
+    `slots` are apart from those of the handlers with a transaction, because these calls need no
+    connection, and must not keep a call that does from starting.
+    """
+
+    def __init__(
+        self,
+        handler: HandlerDefinition,
+        database: ServiceDatabase,
+        metrics: ServiceMetrics,
+        isolation: CrashIsolation,
+        on_error: Callable[[Exception, Message], object],
+        *,
+        claims: ClaimHolder,
+        slots: CallSlots,
+    ) -> None:
+        super().__init__(handler, database, metrics, isolation, on_error)
+        self.admission = CallAdmission(slots, uses_spare=handler.concurrency is None)
+        self._claims = claims
+        self._loop = BorrowedLoop()
+        self._is_async = is_async(handler.function)
+
+    def call(self, source: CallSource, call: HandlerCall) -> Settlement:
+        """Handle a message, and return its settlement."""
+        message = ClaimedMessage(call.message, is_async=self._is_async)
+        # 1. Wait for a slot. Only the function's own time counts towards the timeout.
+        with CallSlot(self.admission, call), self._claims.holding(message) as claim:
+            call.restart_timeout(after=math.inf)
+            # 2. Check the Inbox and take the claim, in one transaction.
+            if claim is None:
+                return _requeue_copy(message)
+            if (instead := self._take(claim, message)) is not None:
+                return instead
+            try:
+                settlement = self._call_with_claim(source, call, claim, message)
+            finally:
+                # 7. Unless the record has deleted the claim, release it. If that fails, it expires.
+                if not message.settling.committed & message.bits:
+                    with suppress(InboxError):
+                        self._claims.store.release(claim)
+        message.send_replies(settlement)
+        return settlement
+
+    def _call_with_claim(
+        self, source: CallSource, call: HandlerCall, claim: Claim, message: ClaimedMessage
+    ) -> Settlement:
+        # 3. A message that has been delivered before may have no attempt left.
+        has_history = may_have_history(message)
+        if has_history and (instead := self._record_start(source, call.message)) is not None:
+            return instead
+        with MeasuredCall(call, self._metrics) as measured:
+            try:
+                # 4. Run the function, without a transaction.
+                self._run_function(call, message)
+            except Exception as error:  # noqa: BLE001 - a handler may raise anything
+                # 5. Count a failure, and decide between another attempt and a rejection.
+                return self._record_failure(source, message, error)
+            # 6. Record the message as done, even if the call has timed out.
+            self._record_done(source, claim, message)
+        self._count_committed(measured.seconds)
+        if has_history:
+            self._forget_history(message)
+        return settlements.ACK
+
+    # --- the claim ------------------------------------------------------------------------------
+
+    def _take(self, claim: Claim, message: Message) -> Settlement | None:
+        """Take the claim and return None, or return a settlement if the handler must not run."""
+        with self._pausing_in_outages():
+            known = self._claims.store.take(claim, message)
+        self._database_failed = False
+        if known is None:
+            return _requeue_copy(message)
+        if isinstance(known, BatchError):
+            return refusal(message.origin, message.bits, known)
+        if known:
+            message.settling.forget(message.bits)  # acks the message as a duplicate
+            return settlements.ACK
+        return None
+
+    def _record_done(self, source: CallSource, claim: Claim, message: Message) -> None:
+        """Record the message as done, and wait for the database if necessary. Requeuing the
+        message instead would run the function again.
+        """
+        work = TransactionWork(source.inbox, [message])
+        pauses = Backoff()
+        with work:
+            work.leave_out([0])
+            while True:
+                try:
+                    was_held = self._claims.store.record(claim, message)
+                    break
+                except InboxError as error:
+                    if not is_unavailable(error):
+                        raise
+                    self._note_unrecorded(message, error, is_first=not pauses.attempts)
+                clock.source.sleep(pauses.next())
+        self._database_failed = False
+        if not was_held:
+            _log.warning(
+                "a call's claim has expired, so another worker has started the handler for the "
+                "same message",
+                **self._names(message),
+            )
+
+    def _note_unrecorded(self, message: Message, error: InboxError, *, is_first: bool) -> None:
+        self._database_failed = True
+        if is_first:
+            _log.warning(
+                "a handler has returned, but its message can't be recorded as done yet: the "
+                "service keeps trying, and the handler runs again only if this process ends first "
+                "or its claim expires",
+                **self._names(message),
+                reason=str(error),
+            )
+
+    # --- the function ---------------------------------------------------------------------------
+
+    def _run_function(self, call: HandlerCall, message: HandlerMessage) -> None:
+        if self.admission.is_stopping:
+            raise Requeue("the service stops before the call has begun")
+        call.restart_timeout()
+        try:
+            with span_of(message):
+                payload = self._decode(message)
+                if self._is_async:
+                    call.thread = None  # this thread's stack would not show the function
+                    self._loop.run(self._await_function(call, payload, message))
+                else:
+                    with as_in_view(self._database.orm):
+                        self._handle(payload, None, message)
+        finally:
+            call.restart_timeout(after=math.inf)
+            # Django keeps a persistent connection for each thread, which an idle worker would hold.
+            django_connections.close_all()
+
+    async def _await_function(
+        self, call: HandlerCall, payload: object, message: HandlerMessage
+    ) -> None:
+        async def in_view() -> None:
+            async with as_in_async_view(self._database.orm):
+                await self._handle_async(payload, None, message)
+
+        task = cast("asyncio.Task[None]", asyncio.current_task())
+        try:
+            with cancellable(call, task.cancel):
+                if call.timed_out:  # the event loop was blocked, and has only now begun this task
+                    raise TimeoutError
+                if django_connections.is_used():
+                    await django_connections.as_in_async_request(in_view())
+                else:
+                    await in_view()
+        except asyncio.CancelledError:
+            raise Requeue("the call was cancelled") from None
+
+    def _record_failure(
+        self, source: CallSource, message: HandlerMessage, error: Exception
+    ) -> Settlement:
+        """Record a call that has raised `error`, and return the message's settlement.
+
+        Each error but `Requeue` counts as an attempt, even a deadlock or a locked database. No
+        rollback undoes what the function has done, so the number of its calls must have a limit.
+        """
+        if isinstance(error, ReturnsCoroutine):
+            self._is_async = True
+            self._end_uncounted(message)
+            return settlements.release()
+        if message.settling.timed_out & message.bits:
+            raise error  # the next delivery counts the timeout
+        if _is_requeue(error):
+            self._end_uncounted(message)
+            raise Requeue(str(error).partition("\n")[0]) from error
+        return self._end_counted(source, message, None if isinstance(error, RollBack) else error)
+
+
+def _requeue_copy(message: Message) -> Settlement:
+    """Return the settlement for a delivery whose message is being handled. It uses no attempt."""
+    delay = retry_policy.backoff(message.redeliveries + 1)
+    return settlements.release(min(delay, _LONGEST_COPY_DELAY))
+
+
+def _is_requeue(error: Exception) -> bool:
+    if isinstance(error, ExceptionGroup):
+        return all(map(_is_requeue, error.exceptions))
+    return isinstance(error, Requeue)

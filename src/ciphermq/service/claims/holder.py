@@ -1,0 +1,99 @@
+"""Holds the claims of one run of a service, and renews them from a thread."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from ciphermq._common import chance, clock, threads
+from ciphermq._common.background import surviving
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.receiving.inbox_base import queue_of
+from ciphermq.client.receiving.messages import Message
+from ciphermq.errors import InboxError
+from ciphermq.service.claims.store import ClaimStore
+from ciphermq.service.claims.table import Claim
+
+SERVICE_CLAIM_RENEWAL: Final = 10.0  # limit
+"""How often a worker renews the claims of its running calls."""
+
+_RETRY_PAUSE: Final = 1.0
+"""Seconds between the attempts of a renewal that fails."""
+
+_log = get_logger("client")
+
+
+class ClaimHolder:
+    """Tracks which messages this run of the service is calling a handler for. Threads may share
+    this object.
+
+    The renewals have their own thread, so that a blocked event loop costs no claim. That thread
+    runs as long as there are claims, because a call that has timed out can outlast the service.
+    """
+
+    def __init__(self, store: ClaimStore) -> None:
+        self.store = store
+        self._id = chance.ids.randbytes(16).hex()
+        self._lock = threading.Lock()
+        self._claims: set[Claim] = set()
+        self._is_renewing = False
+
+    @contextmanager
+    def holding(self, message: Message) -> Iterator[Claim | None]:
+        """Yield a claim on the message, for the caller to take in the `store`, and renew the claim
+        during the block. Yield None if another call in this process has the claim.
+        """
+        claim = Claim(f"{queue_of(message.origin)} {message.sender} {message.id}", self._id)
+        if not self._add(claim):
+            yield None
+            return
+        try:
+            yield claim
+        finally:
+            with self._lock:
+                self._claims.remove(claim)
+
+    def _add(self, claim: Claim) -> bool:
+        with self._lock:
+            if claim in self._claims:
+                return False
+            if not self._is_renewing:
+                renewal = self._renew_while_needed
+                threads.Thread(target=renewal, name="ciphermq claims", daemon=True).start()
+                self._is_renewing = True
+            self._claims.add(claim)
+            return True
+
+    def _renew_while_needed(self) -> None:
+        while True:
+            clock.source.sleep(SERVICE_CLAIM_RENEWAL)
+            with self._lock:
+                if not self._claims:
+                    self._is_renewing = False
+                    return
+            with surviving(self._renew), self.store.renewing():
+                self._renew()
+
+    def _renew(self) -> None:
+        """Try to renew the claims until that works, or until no claim is left."""
+        has_warned = False
+        while claims := self._snapshot():
+            try:
+                self.store.renew(claims)
+            except InboxError as error:
+                if not has_warned:
+                    has_warned = True
+                    _log.warning(
+                        "the service can't renew the claims of its running calls, and keeps trying",
+                        calls=len(claims),
+                        reason=str(error),
+                    )
+                clock.source.sleep(_RETRY_PAUSE)
+            else:
+                return
+
+    def _snapshot(self) -> list[Claim]:
+        with self._lock:
+            return list(self._claims)

@@ -1,0 +1,83 @@
+"""The table of claims, and the operations on it, which are the same in SQLite and in PostgreSQL."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from ciphermq._common import limits
+from ciphermq.client.database.operations import Operation, Sql
+
+SERVICE_CLAIM: Final = 45.0  # limit
+"""How long the claim of a call with `transaction=False` lasts without a renewal. After a worker's
+death, another worker can repeat the call once the claim has expired.
+"""
+
+SCHEMA: Final = (
+    """
+    CREATE TABLE ciphermq_claims (
+        message text PRIMARY KEY,
+        holder text NOT NULL,
+        expires_ms bigint NOT NULL
+    )
+    """,
+)
+"""The table's migrations."""
+
+_TAKE: Final = """INSERT INTO ciphermq_claims VALUES ($1::text, $2::text, $3::bigint)
+    ON CONFLICT (message) DO UPDATE SET holder = $2::text, expires_ms = $3::bigint
+    WHERE ciphermq_claims.holder = $2::text OR ciphermq_claims.expires_ms < $4::bigint
+"""
+"""A holder may find its own claim if it could not delete that claim after an earlier call."""
+_FIND: Final = "SELECT holder, expires_ms FROM ciphermq_claims WHERE message = $1::text"
+_SET_EXPIRY: Final = """UPDATE ciphermq_claims SET expires_ms = $3::bigint
+    WHERE message = $1::text AND holder = $2::text
+"""
+_DELETE: Final = "DELETE FROM ciphermq_claims WHERE message = $1::text AND holder = $2::text"
+
+
+class Claim(NamedTuple):
+    """One worker's right to call the handler for one message."""
+
+    message: str
+    """Identifies the message, whichever copy of it was delivered."""
+    holder: str
+    """A random id for one run of the service."""
+
+
+def take(claim: Claim, now_ms: int, *, may_take_over: bool = True) -> Operation[bool]:
+    """Store the claim and return True, or return False if another worker has the message. Another
+    worker's expired claim is replaced if `may_take_over` is true.
+    """
+    expires_ms = _expiry(now_ms)
+    yield Sql(_TAKE, *claim, expires_ms, now_ms if may_take_over else 0)
+    ((holder, stored_ms),) = yield Sql(_FIND, claim.message)
+    # If the clock was set back, a dead worker's claim would last until the clock has caught up. So
+    # we shorten it to the usual time, in which a live worker renews it.
+    if stored_ms > expires_ms:
+        yield Sql(_SET_EXPIRY, claim.message, holder, expires_ms)
+    return bool(holder == claim.holder)
+
+
+def renew(claims: Sequence[Claim], now_ms: int) -> Operation[None]:
+    """Extend the claims, even expired ones, unless another worker has taken them over."""
+    for claim in claims:
+        yield Sql(_SET_EXPIRY, *claim, _expiry(now_ms))
+
+
+def release(claim: Claim) -> Operation[bool]:
+    """Delete the claim and return True, or return False if another worker has taken it over."""
+    yield Sql(_DELETE, *claim)
+    return not (yield Sql(_FIND, claim.message))
+
+
+def prune(now_ms: int) -> Operation[None]:
+    """Delete the claims that expired over a day ago. A claim is left behind if its worker dies and
+    its message is then purged.
+    """
+    before_ms = now_ms - limits.DAY * 1000
+    yield Sql("DELETE FROM ciphermq_claims WHERE expires_ms < $1::bigint", before_ms)
+
+
+def _expiry(now_ms: int) -> int:
+    return now_ms + int(SERVICE_CLAIM * 1000)

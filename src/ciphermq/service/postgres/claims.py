@@ -1,0 +1,101 @@
+"""A service's claims in PostgreSQL. They use the Inbox's connection, and the server's clock."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Final
+
+from ciphermq.client.database import failures
+from ciphermq.client.database.connection import OwnConnection
+from ciphermq.client.database.login import DatabaseLogin
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.database.schema import TableSet
+from ciphermq.client.inbox import postgres_tables as inbox_tables
+from ciphermq.client.receiving.acks import sightings_of
+from ciphermq.client.receiving.inbox_base import Known
+from ciphermq.client.receiving.messages import Message
+from ciphermq.errors import BatchError, InboxError
+from ciphermq.service.claims import table
+from ciphermq.service.claims.store import ClaimStore
+from ciphermq.service.claims.table import Claim
+
+_NO_PRIVILEGE: Final = "42501"
+
+
+class _ClaimTables(TableSet):
+    @property
+    def remedy(self) -> str:
+        return (
+            "a handler with `transaction=False` needs the table ciphermq_claims. Run "
+            "`Service.schema_sql(since=1)` in a migration, or Django's `migrate`, and grant the "
+            "service's role its rights on the tables ciphermq_claim*"
+        )
+
+
+CLAIM_TABLES: Final = _ClaimTables("claim", table.SCHEMA, failure=InboxError)
+
+
+class PostgresClaims(ClaimStore):
+    """The claims that all replicas of a service share."""
+
+    def __init__(self, login: DatabaseLogin, connection: OwnConnection) -> None:
+        self._login = login
+        self._connection = connection
+
+    def open(self) -> None:
+        with closing(OwnConnection(self._login, CLAIM_TABLES)) as connection:
+            try:
+                connection.create_tables()
+            except InboxError as error:
+                if _NO_PRIVILEGE not in map(failures.sqlstate, failures.causes(error)):
+                    raise
+                reason = failures.reason(error.__cause__ or error)
+                raise InboxError(f"{CLAIM_TABLES.remedy} ({reason})") from error
+            connection.run(_prune())  # also reveals a missing privilege at the start
+
+    def take(self, claim: Claim, message: Message) -> Known | None:
+        return self._connection.run(_take(claim, message))
+
+    def record(self, claim: Claim, message: Message) -> bool:
+        return self._connection.run(_record(claim, message))
+
+    def release(self, claim: Claim) -> None:
+        self._connection.run(table.release(claim))
+
+    def renew(self, claims: Sequence[Claim]) -> None:
+        self._connection.run(_renew(claims))
+
+
+def _take(claim: Claim, message: Message) -> Operation[Known | None]:
+    # The claim must come before the lookup. In the other order, a worker could record the message
+    # and delete its claim between our two statements, and we would see neither.
+    if not (yield from table.take(claim, (yield from _now_ms()))):
+        return None
+    (known,) = yield from inbox_tables.find_durably([(message.origin, message.bits)])
+    if not isinstance(known, BatchError):
+        known &= message.bits
+    if known:
+        yield from table.release(claim)
+    return known
+
+
+def _record(claim: Claim, message: Message) -> Operation[bool]:
+    was_held = yield from table.release(claim)
+    work = [(message.origin, message.bits)]
+    yield from inbox_tables.finish(work, sightings_of(work), (yield from _now_ms()))
+    return was_held
+
+
+def _renew(claims: Sequence[Claim]) -> Operation[None]:
+    yield from table.renew(claims, (yield from _now_ms()))
+
+
+def _prune() -> Operation[None]:
+    yield from table.prune((yield from _now_ms()))
+
+
+def _now_ms() -> Operation[int]:
+    """Read the server's clock, because the replicas' clocks may differ."""
+    ((now_ms,),) = yield Sql("SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint")
+    return int(now_ms)

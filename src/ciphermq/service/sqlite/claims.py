@@ -1,0 +1,139 @@
+"""A service's claims in SQLite. All workers are on one machine, whose clock is the database's.
+
+A renewal needs SQLite's write lock, which the application may hold for longer than a claim lasts.
+When the lock is free again, another worker could get it first, and find the claim expired. So a
+worker that waits to renew its claims holds a shared lock on the file ``DATABASE.claims``, and
+nobody takes over an expired claim while that file is locked. The lock ends with its process.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from ciphermq._common import clock, disk, ownership
+from ciphermq.client.inbox import sqlite_streams
+from ciphermq.client.inbox.sqlite_store import DurableStore
+from ciphermq.client.inbox.sqlite_tables import InboxTables
+from ciphermq.client.outbox.sqlite.sqlite_tables import perform_on
+from ciphermq.client.receiving.acks import sightings_of
+from ciphermq.client.receiving.inbox_base import Known
+from ciphermq.client.receiving.messages import Message
+from ciphermq.errors import BatchTooOld, DuplicateConflict, InboxError
+from ciphermq.service.claims import table
+from ciphermq.service.claims.store import ClaimStore
+from ciphermq.service.claims.table import Claim
+from ciphermq.service.sqlite.handler_queue import HandlerQueue
+
+
+class SqliteClaims(ClaimStore):
+    """The claims of all workers that share one file. Each transaction has its own connection."""
+
+    def __init__(
+        self,
+        file: Callable[[], Path],
+        check_file: Callable[[], None],
+        handlers: HandlerQueue,
+        *,
+        is_guest: bool,
+    ) -> None:
+        """`check_file` raises an error if the database's file has been replaced."""
+        self._file = file
+        self._check_file = check_file
+        self._handlers = handlers
+        self._is_guest = is_guest
+
+    def open(self) -> None:
+        with self._connect() as store, store.transaction():
+            perform_on(store, table.prune(clock.now_ms()))
+
+    def take(self, claim: Claim, message: Message) -> Known | None:
+        with self._queued_transaction() as store:
+            try:
+                done = _inbox_tables(store).admitted(message.origin) & message.bits
+            except (DuplicateConflict, BatchTooOld) as error:
+                return error
+            if done:
+                store.sync_log()  # the message is about to be acked, so its entry must be durable
+                return done
+            taking = table.take(claim, clock.now_ms(), may_take_over=not self._has_renewal())
+            return 0 if perform_on(store, taking) else None
+
+    def record(self, claim: Claim, message: Message) -> bool:
+        work = [(message.origin, message.bits)]
+        with self._queued_transaction() as store:
+            # The sender may have reused the id for another batch, which was done during this call.
+            with suppress(DuplicateConflict):
+                _inbox_tables(store).mark_all(work)
+            sqlite_streams.add(store, sightings_of(work))
+            return perform_on(store, table.release(claim))
+
+    def release(self, claim: Claim) -> None:
+        with self._queued_transaction() as store:
+            perform_on(store, table.release(claim))
+
+    def renew(self, claims: Sequence[Claim]) -> None:
+        with self._connect() as store, store.transaction():
+            perform_on(store, table.renew(claims, clock.now_ms()))
+
+    @contextmanager
+    def renewing(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            with suppress(OSError):  # a renewal without the file's lock is better than none
+                stack.enter_context(self._locking(fcntl.LOCK_SH))
+            yield
+
+    def _has_renewal(self) -> bool:
+        """Return whether a live worker is waiting to renew its claims."""
+        try:
+            with self._locking(fcntl.LOCK_EX | fcntl.LOCK_NB):
+                return False
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+
+    @contextmanager
+    def _locking(self, mode: int) -> Iterator[None]:
+        path = Path(f"{self._file().resolve()}.claims")
+        descriptor = ownership.open_file(path, os.O_RDWR | os.O_CLOEXEC, disk.PRIVATE)
+        try:
+            fcntl.flock(descriptor, mode)
+            yield
+        finally:
+            # Unlock explicitly: a child that a handler has forked would otherwise keep the lock.
+            with suppress(OSError):
+                fcntl.flock(descriptor, fcntl.LOCK_UN)
+            os.close(descriptor)
+
+    @contextmanager
+    def _queued_transaction(self) -> Iterator[DurableStore]:
+        """Begin a transaction in the handlers' queue, which leaves gaps for the application's
+        writes during a backlog.
+        """
+        with (
+            self._connect() as store,
+            self._handlers.first(
+                store.path or self._file(), partial(store.ask, "PRAGMA data_version")
+            ),
+            store.transaction(),
+        ):
+            yield store
+
+    def _connect(self) -> AbstractContextManager[DurableStore]:
+        self._check_file()  # connecting to a missing file would create an empty one
+        store = DurableStore(
+            self._file(),
+            name="claim",
+            schema=table.SCHEMA,
+            failure=InboxError,
+            guest=self._is_guest,
+        )
+        store.check_file = self._check_file
+        return closing(store)
+
+
+def _inbox_tables(store: DurableStore) -> InboxTables:
+    return InboxTables(store, clock.source.time, remember=None, on_done=lambda *_: None)

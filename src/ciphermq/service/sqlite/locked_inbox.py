@@ -1,0 +1,51 @@
+"""An Inbox in SQLite that the threads of a handler with `transaction=False` can share."""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from ciphermq.client.inbox.sqlite_inbox import Inbox
+from ciphermq.client.receiving.acks import AckFlusher, BatchAcks
+from ciphermq.client.receiving.messages import Batch, Message
+from ciphermq.client.receiving.runs import UnsealedBatch
+from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
+from ciphermq.protocol.bitmap import Bitmap
+
+T = TypeVar("T")
+
+
+class LockedInbox(Inbox):
+    """Lets one thread at a time use the connection, in the methods that a receiver calls."""
+
+    is_thread_safe = True
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection_lock = threading.RLock()
+        super().__init__(connection)
+
+    def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
+        with self._connection_lock:
+            return super().admit(arrivals, teller)
+
+    def knows(self, arrival: UnsealedBatch) -> bool:
+        with self._connection_lock:
+            return super().knows(arrival)
+
+    def has_done(self, message: Message) -> bool:
+        with self._connection_lock:
+            return super().has_done(message)
+
+    def finish(
+        self, done: Sequence[tuple[BatchAcks, Bitmap]], sightings: Sequence[Sighting] = ()
+    ) -> None:
+        with self._connection_lock:
+            super().finish(done, sightings)
+
+    def review(
+        self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
+    ) -> T:
+        with self._connection_lock:
+            return super().review(queue, sightings, change)
