@@ -54,7 +54,7 @@ class RabbitNode:
         if not SERVER.exists():
             raise UsageError(
                 "RabbitMQ is not installed here: install it (Debian: apt install rabbitmq-server), "
-                "or name one that runs"
+                "or give the address of a running RabbitMQ"
             )
         self.name = name
         self.place = place

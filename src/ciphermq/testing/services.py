@@ -164,13 +164,13 @@ def _work_left(
                 "or remove that message with `ciphermq outbox cancel-foreign`"
             )
         if runner.database.read(key_order.has_new()):
-            yield f"the relay of {name} has not seen all messages with a key"
+            yield f"{name} has new messages with an ordering key that are not sent yet"
         for to, queue, unsent in runner.database.read(query(_UNSETTLED, now_ms(), foreign)):
             if unsent:
-                yield f"{name} has not sent all to {to}: has the test named that identity?"
+                yield f"{name} has unsent messages for {to}: has the test created that identity?"
             elif (queue or to) in queues:
                 yield (
-                    f"{name} lacks a receipt of {to}: that handler is failing, or doesn't have "
+                    f"{name} has no receipt from {to}: that handler is failing, or doesn't have "
                     f"{name} among its senders"
                 )
     for queue in queues:

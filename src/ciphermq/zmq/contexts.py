@@ -121,13 +121,14 @@ def client_context(
     if identity is not None:
         if (authority, certificate, key, revocations) != (None, None, None, None):
             raise UsageError(
-                "an identity has its own certificate, key, CA and CRL: give either it or them"
+                "an identity has its own certificate, key, CA and CRL: give either `identity` or "
+                "those files, not both"
             )
         return _of_identity(identity, passphrase, tls_1_2=tls_1_2)
     if authority is None:
         raise UsageError("the client has no CA to trust: give an identity or an authority")
     if (certificate is None) is not (key is None):
-        raise UsageError("give a certificate and its key together, or none of them")
+        raise UsageError("give a certificate and its key together, or neither")
     context = tls.client_context(
         certificate=_path(certificate),
         key=_path(key),

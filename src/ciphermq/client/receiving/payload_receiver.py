@@ -147,18 +147,24 @@ class ArrivalQueue:
             self._fetched = await self._fetch(arrival, delivery)
         except ConnectionLost as error:
             # The broker will redeliver the message on the next connection.
-            _log.info("a payload will be continued", reason=str(error))
+            _log.info(
+                "fetching a large payload was interrupted, and will resume", reason=str(error)
+            )
             self._arrived.popleft()
         except (AccessRefused, PreconditionFailed) as error:
             # The broker has taken the message back, and may have redelivered it here already. We
             # requeue it so that it comes once more, and the payload is fetched for the new
             # delivery.
-            _log.info("a payload will be continued", reason=str(error))
+            _log.info(
+                "fetching a large payload was interrupted, and will resume", reason=str(error)
+            )
             self._arrived.popleft()
             delivery.requeue_later(delivery.live, delay=None, tried=False)
         except Unavailable as error:
             # The broker is stopping, or short of resources.
-            _log.info("a payload will be continued", reason=str(error))
+            _log.info(
+                "fetching a large payload was interrupted, and will resume", reason=str(error)
+            )
             self._arrived.popleft()
             delivery.requeue_later(delivery.live, delay=_PAUSE, tried=False)
         except (BatchError, NotFound) as error:
@@ -240,7 +246,7 @@ class ArrivalQueue:
                 break
             if not parts.resumed:
                 raise PayloadIncomplete(
-                    f"the payload of {manifest.size} bytes has another hash than its sender says"
+                    f"the payload of {manifest.size} bytes does not match its sender's hash"
                 )
             # The hash is wrong, but this fetch has resumed a file that an earlier process wrote.
             # That file may have been damaged, so fetch the payload again from the start.

@@ -207,7 +207,11 @@ class Subscription:
     def _wait_for_token(self, error: TokenAway) -> None:
         if not self._token_missing:
             self._token_missing = True
-            _token_log.warning("messages wait for a token", queue=self.queue, reason=str(error))
+            _token_log.warning(
+                "messages wait until the hardware token is available",
+                queue=self.queue,
+                reason=str(error),
+            )
         self._retry_token_at = self.loop.time() + limits.TOKEN_POLL
 
     async def wait(self, due: float | None, left: float | None, of: float | None) -> None:

@@ -49,7 +49,7 @@ def decoder_for(annotation: Any) -> Decoder:
         _log.warning(
             "SQLModel doesn't validate a payload's class with `table=True`",
             expected=table.name,
-            remedy="take a class without a table, and make the row from it in the handler",
+            remedy="use a class without a table, and make the row from it in the handler",
         )
 
     def decode_or_explain(message: Message) -> Any:
@@ -135,7 +135,7 @@ def _check_text_unions(shape: TypeShape, seen: set[TypeShape]) -> None:
     members = [each.bare for each in shape.members]
     if any(each.cls is str for each in members):
         for other in filter(_is_written_as_text, members):
-            raise TypeError(f"nothing tells {other.name} from str in JSON, so take one of them")
+            raise TypeError(f"a handler can't tell {other.name} from str in JSON: use only one")
     for part in _inner_shapes(shape):
         _check_text_unions(part, seen)
 
@@ -151,7 +151,7 @@ def _raw_reader(shape: TypeShape) -> Callable[[bytes], Any] | None:
     texts = [each for each in shape.members if _is_text(each.bare)]
     binaries = [each for each in shape.members if _is_subclass(each.bare, BINARY)]
     if texts and binaries:
-        raise TypeError("nothing tells text from bytes, so take one of them")
+        raise TypeError("a handler can't tell text from bytes: use only one of them")
     if not (taken := texts or binaries):
         return None
     if any(it not in taken and it.bare.cls is not NoneType for it in shape.members):

@@ -272,7 +272,9 @@ def _needs_tag(shape: TypeShape) -> bool:
 
 
 def _indistinct(members: list[TypeShape], remedy: str) -> TypeError:
-    return TypeError(f"nothing tells {' from '.join(it.name for it in members)} in JSON: {remedy}")
+    return TypeError(
+        f"a handler can't tell {' from '.join(it.name for it in members)} in JSON: {remedy}"
+    )
 
 
 def _always_fits(

@@ -261,7 +261,7 @@ class RouterMachine:
         session = speaker.session
         if session.strict:
             if not session.owes or speaker.waiting.messages:
-                raise UsageError(f"{peer!r} is a REQ: it gets one message for each of its own")
+                raise UsageError(f"{peer!r} is a REQ socket: send it one answer for each request")
             if session.kind is PacketKind.BARE:
                 check_bare(parts)
         size = speaker.waiting.put(parts)
@@ -421,7 +421,9 @@ class RouterMachine:
                 silent = now - session.heard
                 self._leave(entry, ConnectionLost(f"nothing came for {silent:.0f} s"))
             elif session.records >= 2 * self._times.tls_records:
-                self._leave(entry, ConnectionLost("it has used its TLS keys up"))
+                self._leave(
+                    entry, ConnectionLost("the session's TLS keys have reached their limit")
+                )
             elif not session.strict:
                 # Acknowledge what has been processed. Otherwise a client with nothing to send could
                 # not tell a quiet server from one that has lost the session.

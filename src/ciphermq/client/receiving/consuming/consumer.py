@@ -337,7 +337,10 @@ class QueueSubscription:
                     # The client can't receive until its key record is signed, and the hardware
                     # token with the signing key is unavailable.
                     if not token_is_unavailable:
-                        _token_log.warning("receiving waits for a token", reason=str(error))
+                        _token_log.warning(
+                            "receiving waits until the hardware token is available",
+                            reason=str(error),
+                        )
                     token_is_unavailable = True
                     await self._change(limits.TOKEN_POLL)
                 except WaitTimeout as error:
@@ -357,7 +360,11 @@ class QueueSubscription:
     async def _wait_after_refusal(self, error: Unavailable, refusals: int, delay: float) -> None:
         if self.exclusive:
             if not self.standby:
-                _log.info("the receiver is a standby", queue=self.queue, reason=str(error))
+                _log.info(
+                    "the receiver is a standby: it waits to take over the queue",
+                    queue=self.queue,
+                    reason=str(error),
+                )
             # A connection that is being replaced stays open until its subscriptions have moved to
             # the new one. A standby has no consumer to move, so clear `_served`.
             self.standby, self._served = True, None

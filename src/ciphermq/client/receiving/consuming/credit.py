@@ -56,11 +56,9 @@ class CreditWindow:
     def successor(self) -> CreditWindow:
         """Return a window for the receiver's next consumer, keeping the measured message size."""
         credit = CreditWindow(self._prefetch, self._budget)
-        credit._average_size, credit._step, credit.eager = (
-            self._average_size,
-            self._step,
-            self.eager,
-        )
+        credit._average_size = self._average_size
+        credit._step = self._step
+        credit.eager = self.eager
         return credit
 
     def change(self, prefetch: int) -> int:

@@ -102,8 +102,8 @@ class SenderGate:
             return
         self._warned.add((queue, route))
         _log.warning(
-            "a message came from another queue than it was sent to; `routes=` or `--route` says "
-            "which routes a receiver accepts",
+            "a message arrived in a different queue than it was sent to; use `routes=` or "
+            "`--route` to say which routes this receiver accepts",
             queue=queue,
             sent_to=route,
             sender=header.sender,
