@@ -366,7 +366,7 @@ class Receiver:
 
     @property
     def missing(self) -> int:
-        """The number of messages that this receiver has reported as missing (see `MessageGap`)."""
+        """The number of messages that this receiver has reported as missing."""
         return self._gaps.missing
 
     @property
