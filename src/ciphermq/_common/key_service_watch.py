@@ -59,7 +59,10 @@ class KeyServiceWatch:
                 fault = await self._fault(setting)
             self.faults[setting] = fault
             if fault:
-                _log.error("the key service fails: this process could not start now", reason=fault)
+                _log.error(
+                    "the key service fails: this process keeps running, but a restart would fail",
+                    reason=fault,
+                )
             elif before:
                 _log.info("the key service works again", setting=setting)
         return not any(self.faults.values())

@@ -22,14 +22,16 @@ if TYPE_CHECKING:
     from ciphermq._common.audit.verify import Verdict
 
 group = typer.Typer(
-    name="audit", no_args_is_help=True, help="Read an audit trail, and prove that it is whole."
+    name="audit",
+    no_args_is_help=True,
+    help="Read an audit trail, and check that nobody has changed it.",
 )
 
 DirectoryArgument = Annotated[
     Path | None,
     typer.Argument(
-        help="The trail's directory, or a server's or its data directory. Default: that of the "
-        "deployment's broker.",
+        help="The trail's directory, a server's directory or its data directory. Default: the "
+        "trail of the deployment's broker.",
         show_default=False,
     ),
 ]
@@ -42,8 +44,9 @@ def verify(
         list[Path] | None,
         typer.Option(
             "--heads",
-            help="The audit-heads.json of an identity that used the broker, or a folder of such "
-            "files; may be repeated. Default: those of all identities here.",
+            help="The file in which a client has stored the trail's hashes (audit-heads.json in "
+            "its identity), or a folder of such files; may be repeated. Default: the files of all "
+            "identities on this machine.",
             show_default=False,
         ),
     ] = None,
@@ -65,7 +68,10 @@ def verify(
     kept = list(_given_heads(heads) if heads else _heads_here(there))
     found = verify_trail(_trail_in(directory, there), witnesses=kept)
     if heads and not found.proved and found.sound:
-        found.problems.append("none of the heads given is of this trail: it may have been replaced")
+        found.problems.append(
+            "no hash in the files of --heads matches an entry of this trail: the trail may have "
+            "been replaced, or these clients have used another broker"
+        )
     if as_json:
         print_json(msgspec.to_builtins(found))
     else:
@@ -76,35 +82,48 @@ def verify(
 
 def _print(found: Verdict) -> None:
     print(
-        f"entries {found.first} to {found.last} in {counted(found.files, 'file')}, "
-        f"{printable(found.since)} to {printable(found.until)}"
+        f"trail {printable(found.trail)}: entries {found.first} to {found.last} in "
+        f"{counted(found.files, 'file')}, {printable(found.since)} to {printable(found.until)}"
     )
     if found.removed_by:
-        doubt = ", which no client has seen" if found.removed_by > found.proved else ""
+        doubt = ""
+        if found.removed_by > found.proved:
+            doubt = ". No client's hash covers that entry, so it could be forged"
         print(
-            f"entries 1 to {found.first - 1} were removed, says entry {found.removed_by} of "
-            f"{printable(found.removed_at)}{doubt}"
+            f"entries 1 to {found.first - 1} were removed at {printable(found.removed_at)}, "
+            f"according to entry {found.removed_by}{doubt}"
         )
-    print(f"head: entry {found.last} of trail {printable(found.trail)}, {found.last_hash}")
+    print(f"the newest entry, {found.last}, has the hash {found.last_hash}")
     if found.incomplete:
         print(
-            f"after it stand {counted(found.incomplete, 'byte')} of an incomplete entry: a broker "
-            "that is writing, or crashed while it wrote, leaves them"
+            f"the trail ends with {counted(found.incomplete, 'byte')} of an incomplete entry. That "
+            "is normal if the broker is writing right now, or crashed during a write"
         )
     if found.unchecked_until:
         print(
-            f"some heads that clients saw until {found.unchecked_until} can't be compared any "
-            "more: a rewrite before that time may not show"
+            f"clients have dropped some hashes that they stored up to {found.unchecked_until}, so "
+            "a change before that time may go unnoticed"
         )
     for problem in found.problems:
         print(printable(problem))
+    print(_conclusion(found))
+
+
+def _conclusion(found: Verdict) -> str:
     if found.problems:
-        print("not sound")
-    elif found.proved:
-        rest = "" if found.proved == found.last else "; those after it prove nothing"
-        print(f"sound; clients have seen it up to entry {found.proved}{rest}")
-    else:
-        print("the chain is sound, but no client's head proves it: see --heads")
+        return "FAILED: the trail can't be trusted, for the reasons above"
+    if not found.proved:
+        return (
+            "no damage was found, but a rewrite of the whole trail would go unnoticed, because no "
+            "client's hash of it was found. Give a client's audit-heads.json with --heads"
+        )
+    proved = (
+        f"OK: the trail is consistent, and clients have seen it up to entry {found.proved}, so "
+        "that part is unchanged"
+    )
+    if found.proved == found.last:
+        return proved
+    return f"{proved}. A change to later entries would go unnoticed"
 
 
 @group.command()
@@ -141,7 +160,7 @@ def show(
         if read.torn:
             continue  # the broker is writing it
         if read.entry is None:
-            print(f"{path.name}: a line that is no entry")
+            print(f"{path.name}: skipped a line that is not a valid entry")
             continue
         members = json.loads(read.line)
         if by is not None and members.get("by") != by:

@@ -47,7 +47,7 @@ PANELS: Final[Mapping[str, Mapping[str, str]]] = {
         "health": "broker.health:health",
         "page": "broker.page:page",
     },
-    "Keep": {
+    "Manage stored data": {
         "backup": "broker.backup:backup",
         "restore": "broker.backup:restore",
         "journal": "broker.journal:group",

@@ -315,7 +315,7 @@ class Chain:
         """Check the next line, and return a description of its fault, or "" if it has none."""
         entry = read.entry
         if entry is None:
-            return f"behind entry {self.number} is a line that is no entry"
+            return f"entry {self.number} is followed by a line that is no entry"
         before, self.number = self.number, entry.number
         expected, self.hash = self.hash, hash_of(read.line)
         if entry.number != before + 1:

@@ -133,7 +133,7 @@ def read_witness(path: Path) -> HeadFile:
     except FileNotFoundError:
         return HeadFile()
     except (OSError, *UNDECODABLE) as error:
-        raise AuditError(f"the stored heads in {path} can't be read: {error}") from error
+        raise AuditError(f"the audit trail hashes in {path} can't be read: {error}") from error
 
 
 def read_heads(path: Path) -> list[KeptHead]:
@@ -194,7 +194,7 @@ def keep_head(
         disk.write_file(path, _encode(witness), replace=True)
         replaced = [each for each in rest if each.broker == broker]
         if newest is None and replaced:
-            return f"it is a new one; before there was {replaced[-1].trail}"
+            return f"it is a new one, which has replaced the trail {replaced[-1].trail}"
     return ""
 
 

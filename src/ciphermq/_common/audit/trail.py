@@ -263,7 +263,8 @@ class Trail:
             reason = error.strerror or str(error)
             if reason != self._failure:
                 _log.error(
-                    "the audit trail can't be written: everything else goes on, without a record",
+                    "the audit trail can't be written: the program keeps running, and holds new "
+                    "entries in memory up to a limit",
                     directory=str(self._directory),
                     reason=reason,
                 )
@@ -281,7 +282,7 @@ class Trail:
         self._lost_recorded += lost
         if self._failure:
             self._failure = ""
-            _log.warning("the audit trail is written again", entries_lost=lost)
+            _log.warning("the audit trail can be written again", entries_lost=lost)
 
 
 class NoTrail:

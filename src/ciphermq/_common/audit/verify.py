@@ -139,7 +139,9 @@ def _follow(found: Verdict, directory: Path, hashes: dict[int, str]) -> None:
     if removal := removed.get(before):
         found.removed_by, found.removed_at = removal.number, removal.time
     elif found.first > 1:
-        _report(found, f"entries 1 to {found.first - 1} are missing, and no entry says why")
+        _report(
+            found, f"entries 1 to {found.first - 1} are missing, and their removal is not recorded"
+        )
     found.files = len(files)
 
 
@@ -149,7 +151,8 @@ def _compare(found: Verdict, head: KeptHead, own_hash: str) -> None:
         return
     _report(
         found,
-        f"{_seen(head)} another entry {head.number}: the trail was rewritten, there or before it",
+        f"{_seen(head)} another entry {head.number}: the trail was rewritten at or before that "
+        "entry",
     )
 
 
@@ -162,14 +165,16 @@ def _compare_runs(found: Verdict, runs: set[HeadRun], hashes: dict[int, str]) ->
         seen = f"at {since}" if since == until else f"from {since} to {until}"
         if last > found.last:
             ending = f"the trail ends with {found.last}: it was shortened"
-            _report(found, f"{seen} {run.broker} showed entry {last}, and {ending}")
+            _report(found, f"{seen}, {run.broker} told a client of entry {last}, but {ending}")
             continue
         for number, kept in run.marked():
             if number < found.first:
                 continue
             if mark(hashes[number]) != kept:
-                ending = "the trail was rewritten, there or before it"
-                _report(found, f"{seen} {run.broker} showed another entry {number}: {ending}")
+                ending = "the trail was rewritten at or before that entry"
+                _report(
+                    found, f"{seen}, {run.broker} told a client of another entry {number}: {ending}"
+                )
                 break
             found.proved = max(found.proved, number)
 
@@ -181,22 +186,24 @@ def _report_missing(found: Verdict, heads: set[KeptHead], runs: set[HeadRun]) ->
     newest = {(head.broker, head.trail) for head in heads}
     for broker, trail in sorted({(run.broker, run.trail) for run in runs} - newest):
         if trail != found.trail and broker in here:
-            _report(found, f"{broker} showed another trail, {trail}: it was replaced")
+            _report(
+                found, f"{broker} told a client of another trail, {trail}: the trail was replaced"
+            )
     for head in sorted(heads, key=lambda head: head.number):
         if head.trail == found.trail and head.number > found.last:
             _report(
                 found,
-                f"{_seen(head)} entry {head.number}, and the trail ends with {found.last}: it was "
+                f"{_seen(head)} entry {head.number}, but the trail ends with {found.last}: it was "
                 "shortened",
             )
         elif head.trail != found.trail and head.broker in here:
-            _report(found, f"{_seen(head)} another trail, {head.trail}: it was replaced")
+            _report(found, f"{_seen(head)} another trail, {head.trail}: the trail was replaced")
         elif head.trail != found.trail:
             found.other_trails += 1
 
 
 def _seen(head: KeptHead) -> str:
-    return f"at {format_time(head.seen_ms)} {head.broker} showed"
+    return f"at {format_time(head.seen_ms)}, {head.broker} told a client of"
 
 
 def _report(found: Verdict, problem: str) -> None:

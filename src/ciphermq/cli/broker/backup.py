@@ -94,7 +94,10 @@ def _show(what: str, done: Summary, *, as_json: bool) -> None:
         for sentence in done.placed:
             print(printable(sentence))
         if done.elsewhere:
-            print(f"not in it: {done.elsewhere}; use its own tools (pg_dump, pg_restore)")
+            print(
+                f"not part of the backup: {done.elsewhere}. For PostgreSQL, use pg_dump and "
+                "pg_restore"
+            )
         for problem in done.damaged:
             print(f"damaged before it was copied: {problem}")
         for warning in done.warnings:

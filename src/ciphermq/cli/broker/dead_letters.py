@@ -241,8 +241,8 @@ def redrive(
     said = f"{counted(moved, 'message')} put back from {dead!r}"
     if left and count is None and message_id is None:
         said += (
-            f"; {left:,} still there: the queue is full or deleted, or another client's, or they "
-            "have just failed again"
+            f"; {left:,} still there: either they have just failed again, or their queue is full, "
+            "was deleted or belongs to another client"
         )
     report(said, {"queue": queue, "messages": moved, "left": left}, as_json=as_json)
 

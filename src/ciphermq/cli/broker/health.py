@@ -37,7 +37,10 @@ def health(
         ),
     ] = None,
     live: Annotated[
-        bool, typer.Option("--live", help="Check only liveness: whether it answers, ready or not.")
+        bool,
+        typer.Option(
+            "--live", help="Only check that the process answers, even if it is not ready."
+        ),
     ] = False,
     timeout: Annotated[
         float,
@@ -45,7 +48,7 @@ def health(
             "--timeout",
             parser=DurationParser(min=0.1, forever=True),
             metavar="DURATION",
-            help="Longest wait.",
+            help="How long to wait for the answer.",
         ),
     ] = 5.0,
     as_json: JsonOption = False,
@@ -64,11 +67,11 @@ def health(
         url, expected = _configured(path)
     status, answer = _ask(url, "live" if live else "ready", timeout, expected)
     if status != HTTPStatus.OK:
-        raise Unavailable(f"{url}: {answer}")
+        raise Unavailable(f"{url} is not {'live' if live else 'ready'}: {answer}")
     if as_json:
         print_json({"url": url, "live": True, **({} if live else {"ready": True})})
     else:
-        print(f"{url}: {'it answers' if live else 'ready'}")
+        print(f"{url}: {'live (readiness was not checked)' if live else 'ready'}")
 
 
 def _configured(path: Path) -> tuple[str, Address | None]:
@@ -79,7 +82,10 @@ def _configured(path: Path) -> tuple[str, Address | None]:
     settings = load_server_settings(path, secrets=False)
     address, broker = settings.http.address, settings.server.address
     if address is None or not address.port:
-        raise ConfigError(f"{path}: http.address names no port that could be asked")
+        raise ConfigError(
+            f"{path}: the health check needs the broker's HTTP port, but http.address is off or "
+            "has port 0. Set a fixed port there, or give the address with --url"
+        )
     where = Address(_ANY.get(address.host, address.host), address.port)
     return f"http://{where}", broker if broker.port else None
 
@@ -106,14 +112,17 @@ def _ask(url: str, what: str, timeout: float, expected: Address | None) -> tuple
         answer = connection.getresponse()
         sentence = answer.read(1024).decode(errors="replace").strip()
     except (OSError, UnicodeError, HTTPException) as error:
-        raise ConnectFailed(f"{url} doesn't answer: {str(error) or type(error).__name__}") from None
+        reason = str(error) or type(error).__name__
+        raise ConnectFailed(
+            f"{url} doesn't answer ({reason}): check that the broker or proxy is running"
+        ) from None
     finally:
         connection.close()
     broker = answer.getheader(BROKER_HEADER)
     if expected is not None and broker != str(expected):
+        other = f"the broker on {broker}" if broker else "another program"
         raise ConnectFailed(
-            f"not the broker on {expected} answers at {url}, but "
-            f"{f'the one on {broker}' if broker else 'another program'}: give each an http.address "
-            "of its own"
+            f"{url} belongs to {other}, not to the broker on {expected}. Set http.address in this "
+            "broker's configuration to a free port, and restart the broker"
         )
     return answer.status, sentence

@@ -125,7 +125,10 @@ def verify(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
             f"{found.records} records, {found.payloads} payloads"
         )
         if found.torn is not None:
-            print(f"unfinished end, which the next start removes: {found.torn.describe()}")
+            print(
+                "the last write is incomplete, and the broker's next start removes it: "
+                f"{found.torn.describe()}"
+            )
         _print_problems(found.problems, storage, inspection)
     if found.problems:
         raise typer.Exit(STORED)
@@ -141,7 +144,10 @@ def _print_problems(
     elif storage is not None and not inspection.is_repairable:
         print(printable(f"damaged: {storage.refusal(inspection.losses)}"))
     else:
-        print("damaged: `ciphermq journal repair` keeps the rest, and accepts the loss")
+        print(
+            "damaged: restore a backup, or run `ciphermq journal repair` to go on without the lost "
+            "parts"
+        )
 
 
 @group.command()
@@ -231,7 +237,8 @@ def start_empty(
         )
     else:
         print(
-            "there is no complete list of the former names: those in the access rules are reserved"
+            "no complete list of the former inboxes, queues and exchanges was found, so the names "
+            "in the access rules are reserved for their owners"
         )
 
 

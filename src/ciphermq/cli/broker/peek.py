@@ -69,7 +69,9 @@ async def note_on_topics(client: Client, dead: str) -> str:
         async for row in client.rows("queues", DEAD_PREFIX + topic_queue(owner, ""))
         if row["messages_ready"]
     ]
-    return f"a topic has its own dead letters: name {' or '.join(queues)}" if queues else ""
+    if not queues:
+        return ""
+    return f"each topic has its own dead letters: for those, name the queue {' or '.join(queues)}"
 
 
 async def _read_pages(

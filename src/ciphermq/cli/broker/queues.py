@@ -60,7 +60,7 @@ def list_queues(
 MaxMessagesOption = Annotated[
     int | None,
     typer.Option(
-        min=1, help="Maximum number of messages in it. More are refused.", show_default=False
+        min=1, help="Maximum number of messages in the queue. More are refused.", show_default=False
     ),
 ]
 MaxBytesOption = Annotated[
@@ -68,7 +68,7 @@ MaxBytesOption = Annotated[
     typer.Option(
         parser=SizeParser(min=1),
         metavar="SIZE",
-        help="Maximum sealed bytes in it. More are refused.",
+        help="Maximum size of the queue's encrypted messages. More are refused.",
         show_default=False,
     ),
 ]
@@ -241,7 +241,11 @@ def resume(
 ) -> None:
     """Let a paused queue deliver again."""
     administer(access, lambda client: client.resume_queue(queue))
-    report(f"queue {queue!r} delivers", {"queue": queue, "paused": False}, as_json=as_json)
+    report(
+        f"queue {queue!r} delivers messages again",
+        {"queue": queue, "paused": False},
+        as_json=as_json,
+    )
 
 
 def _print_queue(info: dict[str, Any], *, as_json: bool) -> None:
@@ -307,7 +311,7 @@ def delete(
     *,
     owner: Annotated[
         str | None,
-        typer.Option("--owner", metavar="CLIENT", help="All queues of this client, instead."),
+        typer.Option("--owner", metavar="CLIENT", help="Delete all queues of this client."),
     ] = None,
     if_empty: Annotated[
         bool, typer.Option("--if-empty", help="Only if no message is in it.")

@@ -66,7 +66,7 @@ def demo(
         Path | None,
         typer.Option(
             "--keep",
-            help="New directory to work in and to leave, for a look around.",
+            help="Work in this new directory, and keep its files afterwards.",
             show_default=False,
         ),
     ] = None,
@@ -90,7 +90,8 @@ def demo(
             "--seconds",
             parser=DurationParser(whole=True),
             metavar="DURATION",
-            help="With --cluster: the time for kills. A server and a node are killed in any case.",
+            help="With --cluster: how long to keep killing processes. At least one server and one "
+            "node are killed.",
         ),
     ] = _SECONDS,
     lose_broker: Annotated[

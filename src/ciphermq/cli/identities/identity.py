@@ -62,7 +62,9 @@ def add(
     paths = {name: deployment.identity(name) for name in names}
     for name, path in paths.items():
         if path.exists():
-            raise UsageError(f"{path} exists: {name!r} is made already; nothing is overwritten")
+            raise UsageError(
+                f"the identity {name!r} already exists in {path}; nothing is overwritten"
+            )
     plan = tokens.plan(module, token, pin_file, key, signing_key, pin_source)
     if len(names) > 1 and (key or signing_key not in {None, "new"}):
         raise UsageError(
@@ -110,7 +112,7 @@ def add(
     # the user would otherwise find out only when the certificate expires.
     enrolled = authority.enrolment.clients
     if enrolled and (others := [each for each in paths if each not in enrolled]):
-        print(f"\nNot enrolled, so the timer won't renew: {', '.join(others)}. To change that:")
+        print(f"\nNot renewed automatically: {', '.join(others)}. To change that:")
         print(f"  ciphermq ca enrol {shlex.join(others)}{at}")
     print(f"\nNext:\n  ciphermq receive --identity {name}{at}")
     move = f"export {name}"

@@ -228,7 +228,9 @@ def trust(
             before = key_records.fingerprint(bytes.fromhex(known.pin))
             print(f"{name} had the key\n  {before}", file=sys.stderr)
         print(f"{name} has the key\n  {key_records.fingerprint(digest)}", file=sys.stderr)
-        typer.confirm(f"Did {name} tell you this fingerprint itself?", abort=True, err=True)
+        typer.confirm(
+            f"Has the owner of {name} confirmed this fingerprint to you?", abort=True, err=True
+        )
     trust_file.trust(name, digest, now_ms())
     if as_json:
         print_json({"client": name, "certificate_key": digest.hex(), "trusted": "by hand"})

@@ -36,8 +36,8 @@ def renew(
         bool,
         typer.Option(
             "--expiring",
-            help="All clients, or those of the named ones, whose certificate is in its last third "
-            "or has expired within the grace period.",
+            help="Renew the certificates that are in the last third of their lifetime, or have "
+            "expired within the grace period. With names, check only those clients.",
         ),
     ] = False,
     new_key: Annotated[

@@ -58,10 +58,14 @@ def enrol(
             help="A host name or address of a server; repeat it for more.", show_default=False
         ),
     ] = None,
-    remove: Annotated[bool, typer.Option("--remove", help="Renew these no more.")] = False,
+    remove: Annotated[
+        bool, typer.Option("--remove", help="Stop renewing these automatically.")
+    ] = False,
     days: Annotated[
         int | None,
-        _days_option("Days that their certificates last.  [default: as before, at first 365]", 1),
+        _days_option(
+            "Days for which their certificates are valid.  [default: as before, at first 365]", 1
+        ),
     ] = None,
     crl_days: Annotated[
         int | None, _days_option("Days that CRLs last, as `ca crl --days` sets them.", 1)

@@ -209,7 +209,7 @@ def _print_crl(
     from ciphermq.crypto.pki import dates
     from ciphermq.crypto.pki.authority import REVOCATION_LIST
 
-    done = "Issued" if issued else "It is in"
+    done = "Issued" if issued else "Nothing changed in"
     print(
         f"{done} CRL {crl.number}, until {dates.to_text(crl.next_update_ms)}, with "
         f"{counted(len(crl.serials), 'certificate')} on it."

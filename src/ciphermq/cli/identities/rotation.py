@@ -28,7 +28,7 @@ def schedule(
     every: Annotated[int | None, _days("--every", "How long a key is used.  [default: 7]")] = None,
     offline: Annotated[
         int | None,
-        _days("--offline", "How long senders reach it while it is offline.  [default: 14]"),
+        _days("--offline", "How long others can still send to it while offline.  [default: 14]"),
     ] = None,
     retention: Annotated[
         int | None,
@@ -95,8 +95,9 @@ def schedule(
             f"{its.limit_days} d while messages wait."
         )
     print(
-        "Restart its processes. A copy, export or backup that doesn't run deletes nothing, and "
-        "gives every later key: delete those that you don't need."
+        "Restart its processes, and delete the copies, exports and backups of the identity that "
+        "you don't need. An unused copy never deletes its keys, and a thief could derive all later "
+        "keys from it."
     )
 
 
@@ -164,5 +165,8 @@ def _end_schedule(access: ConnectionOptions, *, as_json: bool) -> None:
         identity.scheduled_keys.write_key_files()
         structs.replace(identity.settings, rotation=None).write(identity.path)
     remove_seeds(identity.keys.directory)
-    said = f"{identity.name} has no schedule. Restart its processes, and copy it again."
+    said = (
+        f"{identity.name} has no schedule any more. Restart its processes, and replace any copies "
+        "of the identity with this one."
+    )
     report(said, {"client": identity.name}, as_json=as_json)

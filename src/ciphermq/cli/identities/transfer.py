@@ -330,7 +330,7 @@ def request(
     plan = None
     if (path / files.SETTINGS).is_file():
         needed = (path / files.WRAPPED).exists()
-        phrase = passphrases.existing(passphrase_file, name, needed=needed)
+        phrase = passphrases.existing(passphrase_file, f"the keys of {name!r}", needed=needed)
         if new_key:
             text = enrol.request_with_new_key(path, phrase)
             done = f"Made another certificate key in {path}. The old one is used until the import."

@@ -134,7 +134,7 @@ def relay(
 def status(
     database: DatabaseArgument,
     most_keys: Annotated[
-        int, typer.Option("--keys", min=1, max=2**32, help="List this many keys.")
+        int, typer.Option("--keys", min=1, max=2**32, help="List this many blocked ordering keys.")
     ] = 10,
     as_json: JsonOption = False,
 ) -> None:
@@ -481,7 +481,10 @@ def cancel(
         bool, typer.Option("--all", help="All messages for the receiver of --to.")
     ] = False,
     with_held: Annotated[
-        bool, typer.Option("--with-held", help="Also all that are held behind them for their keys.")
+        bool,
+        typer.Option(
+            "--with-held", help="Also cancel the later messages with the same ordering keys."
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:

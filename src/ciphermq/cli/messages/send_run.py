@@ -192,7 +192,7 @@ class SendRun:
 
         name = self._source.name
         if former := await moves.follow(self._source):
-            _warn(f"{name} takes over the position of {former}, so only its rest is sent")
+            _warn(f"{name} was sent as {former} before it moved, so only its rest is sent")
         if not self._plan.whole and (former := await follow_rotation(name, position_of)):
             _warn(f"{name} was sent as {former} before its rotation, so only its rest is sent")
         position = position_of(name)
