@@ -29,7 +29,7 @@ MAX_KEY_SERVICE_OUTPUT: Final = 64 * limits.KIB  # limit
 POSTGRES_PASSWORD_COMMAND: Final = "CIPHERMQ_POSTGRES_PASSWORD_COMMAND"  # noqa: S105 - a name
 
 _POLL: Final = 0.05
-_NOT_RUN: Final = {126: "a program can't be run", 127: "a program is not installed"}
+_SHELL_FAILURES: Final = {126: "a program can't be run", 127: "a program is not installed"}
 """The exit statuses with which the shell says that it could not run a program."""
 _CAUSES: Final = {
     "the service can't be reached": (
@@ -46,7 +46,7 @@ _CAUSES: Final = {
         "key not found",
     ),
     "the service's certificate is not trusted": ("x509:", "certificate verify failed"),
-    _NOT_RUN[127]: (": not found", "command not found"),
+    _SHELL_FAILURES[127]: (": not found", "command not found"),
     "a file is missing": ("no such file",),
 }  # fmt: skip
 """For each cause that our error can name, the phrases that reveal it in the command's standard
@@ -80,7 +80,7 @@ def fetch_secret(command: str, setting: str) -> str:
             raise
     if status := process.returncode:
         ending = f"ended with status {status}" if status > 0 else f"was killed by signal {-status}"
-        raise _failure(setting, ending, _NOT_RUN.get(status) or _cause(complaints))
+        raise _failure(setting, ending, _SHELL_FAILURES.get(status) or _cause(complaints))
     secret = _first_line(output)
     if secret is None:
         raise _failure(setting, "printed something that is not UTF-8 text", None)

@@ -34,7 +34,7 @@ def open_file(path: Path, flags: int, mode: int) -> int:
             # Don't change the owner of an existing file. The service's user could have planted a
             # link to one of root's files, in order to become that file's owner.
             return os.open(path, flags & ~os.O_CREAT)
-        _hand_over(descriptor, directory)
+        _copy_directory_owner(descriptor, directory)
         return descriptor
 
 
@@ -52,7 +52,7 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
         made = os.open(path.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
         try:
             if not os.listdir(made):  # noqa: PTH208 - by its descriptor
-                _hand_over(made, directory)
+                _copy_directory_owner(made, directory)
         finally:
             os.close(made)
 
@@ -64,7 +64,7 @@ def _service_directory(path: Path) -> Iterator[int | None]:
     That is the case if we are root, and `path` is part of another user's identity, CA or broker.
     Otherwise yield None.
     """
-    if os.geteuid() != 0 or not _is_of_a_service(path):
+    if os.geteuid() != 0 or not _belongs_to_service_user(path):
         yield None
         return
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -74,7 +74,7 @@ def _service_directory(path: Path) -> Iterator[int | None]:
         os.close(descriptor)
 
 
-def _is_of_a_service(path: Path) -> bool:
+def _belongs_to_service_user(path: Path) -> bool:
     with suppress(OSError):  # creating the file will fail too, and report the reason
         if (owner := path.stat().st_uid) != 0:
             places = (
@@ -84,7 +84,7 @@ def _is_of_a_service(path: Path) -> bool:
     return False
 
 
-def _hand_over(descriptor: int, directory: int) -> None:
+def _copy_directory_owner(descriptor: int, directory: int) -> None:
     status = os.fstat(directory)
     with suppress(OSError):  # in a container or on NFS, even root may be refused
         os.fchown(descriptor, status.st_uid, status.st_gid)

@@ -218,7 +218,7 @@ def _after_fork() -> None:
         pool.forget()
 
 
-def _before_end() -> None:
+def _wait_at_exit() -> None:
     # The process may crash if the exiting interpreter kills a thread inside another library's code.
     # So wait briefly for the pools' work to finish.
     deadline = clock.source.monotonic() + _EXIT_WAIT
@@ -227,4 +227,4 @@ def _before_end() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
-atexit.register(_before_end)
+atexit.register(_wait_at_exit)

@@ -65,8 +65,8 @@ def verify(
     from ciphermq._common.audit.verify import verify as verify_trail
 
     there = home_directory(home)
-    kept = list(_given_heads(heads) if heads else _heads_here(there))
-    found = verify_trail(_trail_in(directory, there), witnesses=kept)
+    kept = list(_given_head_files(heads) if heads else _local_head_files(there))
+    found = verify_trail(_find_trail(directory, there), witnesses=kept)
     if heads and not found.proved and found.sound:
         found.problems.append(
             "no hash in the files of --heads matches an entry of this trail: the trail may have "
@@ -156,7 +156,7 @@ def show(
     """Print the entries of a trail, oldest first; with --json as they are stored."""
     from ciphermq._common.audit.verify import read_trail
 
-    for path, read in read_trail(_trail_in(directory, home_directory(home))):
+    for path, read in read_trail(_find_trail(directory, home_directory(home))):
         if read.torn:
             continue  # the broker is writing it
         if read.entry is None:
@@ -193,7 +193,7 @@ def _text(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _trail_in(directory: Path | None, home: Path) -> Path:
+def _find_trail(directory: Path | None, home: Path) -> Path:
     """Return the trail's directory, given that directory, a server's or a data directory."""
     from ciphermq.server.settings.server import AUDIT_DIRECTORY
 
@@ -204,7 +204,7 @@ def _trail_in(directory: Path | None, home: Path) -> Path:
     return start
 
 
-def _given_heads(paths: list[Path]) -> Iterator[HeadFile]:
+def _given_head_files(paths: list[Path]) -> Iterator[HeadFile]:
     from ciphermq._common.audit.heads import read_witness
 
     for path in paths:
@@ -214,7 +214,7 @@ def _given_heads(paths: list[Path]) -> Iterator[HeadFile]:
         yield from map(read_witness, found)
 
 
-def _heads_here(home: Path) -> Iterator[HeadFile]:
+def _local_head_files(home: Path) -> Iterator[HeadFile]:
     from ciphermq._common.audit.heads import read_witness
     from ciphermq.client.identity import lookup
     from ciphermq.client.identity.directory import IdentityDirectory

@@ -87,7 +87,7 @@ def run(arguments: Sequence[str]) -> int:
     """Run one command line and return its exit status. Every error is printed as one line."""
     with ending("--json" in arguments) as end:
         status = _parser(arguments[0] if arguments else None)(
-            args=[_with_home(word) for word in arguments],
+            args=[_expand_tilde(word) for word in arguments],
             prog_name="ciphermq",
             standalone_mode=False,
         )
@@ -95,7 +95,7 @@ def run(arguments: Sequence[str]) -> int:
     return end.status
 
 
-def _with_home(word: str) -> str:
+def _expand_tilde(word: str) -> str:
     """Expand ``~`` in ``--option=~/path``: shells only do so at the beginning of a word."""
     option, equals, value = word.partition("=")
     if not (option.startswith("--") and value.startswith("~/")):

@@ -44,7 +44,7 @@ it at startup takes a fifth of a second.
 _log = get_logger("audit")
 
 
-class _End(NamedTuple):
+class _TrailEnd(NamedTuple):
     """The end of a trail: its newest file, and the number and hash of its last entry."""
 
     trail: str
@@ -63,7 +63,7 @@ class TrailFiles:
     def __init__(self, directory: Path, *, most_bytes: int, keep_days: float) -> None:
         self._directory = directory
         self._most_bytes, self._keep_days = most_bytes, keep_days
-        self._end: _End | None = None
+        self._end: _TrailEnd | None = None
         self._damage_events: list[Event] = []
         """Events that report damaged or missing entries, and that are not in the trail yet."""
         self._retention = RetentionClock()
@@ -78,27 +78,27 @@ class TrailFiles:
         disk.make_data_directory(self._directory)
         with self._locked():
             end, self._end = self._end, None
-            if end is None or not _is_last(end):
+            if end is None or not _still_ends_at(end):
                 known = end
                 end = self._find_end(now_ms)
-                self._note_missing(known, end, now_ms)
-            cut = self._damage_events
+                self._report_lost_entries(known, end, now_ms)
+            damage = self._damage_events
             removed: list[Path] = []
             if end is None:
                 # The process that created the directory may have died before syncing it.
                 disk.sync_name(self._directory)
                 trail = secrets.token_hex(16)
                 begun = Event(now_ms, FIRST_EVENT, {"trail": trail})
-                end = _End(trail, self._directory / file_name(1), now_ms, 0, 0, "")
-                events = [begun, *cut, *events]
-            elif self._is_full(end, now_ms):
+                end = _TrailEnd(trail, self._directory / file_name(1), now_ms, 0, 0, "")
+                events = [begun, *damage, *events]
+            elif self._needs_new_file(end, now_ms):
                 begun = Event(now_ms, NEXT_FILE_EVENT, {"trail": end.trail})
-                removed, records = self._old_files(end, now_ms)
+                removed, records = self._files_to_remove(end, now_ms)
                 path = self._directory / file_name(end.number + 1)
                 end = end._replace(path=path, begun_ms=now_ms, size=0)
-                events = [begun, *cut, *records, *events]
+                events = [begun, *damage, *records, *events]
             else:
-                events = [*cut, *events]
+                events = [*damage, *events]
             end = _write(end, events)
             self._end, self._damage_events = end, []
             # The events are stored by now, so raising an error would make the caller write them
@@ -108,7 +108,9 @@ class TrailFiles:
                     path.unlink(missing_ok=True)
         return TrailHead(end.trail, end.number, end.hash)
 
-    def _note_missing(self, known: _End | None, found: _End | None, now_ms: int) -> None:
+    def _report_lost_entries(
+        self, known: _TrailEnd | None, found: _TrailEnd | None, now_ms: int
+    ) -> None:
         """Report it if the trail has lost entries since this process last wrote to it.
 
         That happens when another program rotates, empties or removes the newest file. `known` is
@@ -132,16 +134,16 @@ class TrailFiles:
         finally:
             os.close(descriptor)
 
-    def _is_full(self, end: _End, now_ms: int) -> bool:
+    def _needs_new_file(self, end: _TrailEnd, now_ms: int) -> bool:
         """Return whether to begin a new file, because the current one is too large or too old.
 
         Only whole files are removed. Without the age limit, a quiet trail would keep its entries
         for ever.
         """
-        share = max(1.0, self._keep_days / 12) * limits.DAY * 1000
-        return end.size >= AUDIT_FILE or abs(now_ms - end.begun_ms) >= share
+        max_age_ms = max(1.0, self._keep_days / 12) * limits.DAY * 1000
+        return end.size >= AUDIT_FILE or abs(now_ms - end.begun_ms) >= max_age_ms
 
-    def _old_files(self, end: _End, now_ms: int) -> tuple[list[Path], list[Event]]:
+    def _files_to_remove(self, end: _TrailEnd, now_ms: int) -> tuple[list[Path], list[Event]]:
         """Return the files that exceed the size or age limit, and an event for their removal."""
         files = files_in(self._directory)
         states = [path.stat() for _, path in files]
@@ -149,26 +151,26 @@ class TrailFiles:
         # If the system's clock jumped ahead, every file would look old enough to remove. So use the
         # retention clock too, which doesn't follow such a jump.
         oldest = min(now_ms, self._retention()) / 1000 - self._keep_days * limits.DAY
-        gone = 0
+        count = 0
         for state in states:
             if total <= self._most_bytes and state.st_mtime >= oldest:
                 break
             total -= state.st_size
-            gone += 1
-        if not gone:
+            count += 1
+        if not count:
             return [], []
         last, last_hash = end.number, end.hash
-        if gone < len(files):
-            first = next(read_lines(files[gone][1])).entry
+        if count < len(files):
+            first = next(read_lines(files[count][1])).entry
             if first is None:
                 # The oldest remaining file is damaged. Remove nothing, so that whoever verifies the
                 # trail sees all of it.
                 return [], []
             last, last_hash = first.number - 1, first.previous
         record = Event(now_ms, REMOVED_EVENT, {"last": last, "hash": last_hash})
-        return [path for _, path in files[:gone]], [record]
+        return [path for _, path in files[:count]], [record]
 
-    def _find_end(self, now_ms: int) -> _End | None:
+    def _find_end(self, now_ms: int) -> _TrailEnd | None:
         """Find the trail's last valid entry on the disk. Return None if there is no valid entry.
 
         A crash or another program may have left bytes after that entry. These bytes are moved to a
@@ -183,7 +185,7 @@ class TrailFiles:
                 if end is None:
                     if not read.entry.trail:
                         break
-                    end = _End(read.entry.trail, path, _to_ms(read.entry.time), 0, 0, "")
+                    end = _TrailEnd(read.entry.trail, path, _to_ms(read.entry.time), 0, 0, "")
                 end = end._replace(size=read.end, number=chain.number, hash=chain.hash or "")
             self._damage_events[:0] = _cut(path, 0 if end is None else end.size, now_ms)
             if end is not None:
@@ -191,7 +193,7 @@ class TrailFiles:
         return None
 
 
-def _is_last(end: _End) -> bool:
+def _still_ends_at(end: _TrailEnd) -> bool:
     """Return whether the trail still ends at `end`, because no other process has appended."""
     try:
         size = end.path.stat().st_size
@@ -200,7 +202,7 @@ def _is_last(end: _End) -> bool:
     return size == end.size and not end.path.with_name(file_name(end.number + 1)).exists()
 
 
-def _write(end: _End, events: Sequence[Event]) -> _End:
+def _write(end: _TrailEnd, events: Sequence[Event]) -> _TrailEnd:
     lines, number, last = [], end.number, end.hash
     for event in events:
         number += 1

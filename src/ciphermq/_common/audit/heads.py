@@ -31,12 +31,12 @@ AUDIT_HEADS: Final = 64  # limit
 
 
 _FORMAT: Final = 1
-_RUN_HEADS: Final = 1024
-_RUN_MS: Final = limits.DAY * 1000
+_MAX_RUN_HEADS: Final = 1024
+_MAX_RUN_MS: Final = limits.DAY * 1000
 """The longest time that one `HeadRun`, a group of stored entry hashes, may span.
 
 A group records only when its first and last hashes were seen. To keep those times useful, a new
-group begins after a day, or after `_RUN_HEADS` hashes.
+group begins after a day, or after `_MAX_RUN_HEADS` hashes.
 """
 MAX_RUNS: Final = 2048
 MAX_EARLIER_HEADS: Final = 2**16
@@ -46,7 +46,7 @@ Above this number, or above `MAX_RUNS` groups of hashes, the oldest groups are d
 written at each connection, and has about 1.5 MB at this limit. That is enough for five years of one
 connection an hour, or six weeks of one connection a minute.
 """
-_MARK: Final = 16
+_DIGEST_LENGTH: Final = 16
 """Length in characters of the short digest that is stored for an earlier entry's hash.
 
 The digest has 96 bits, so an attacker can't find another entry with the same digest.
@@ -100,7 +100,7 @@ class HeadRun(msgspec.Struct, frozen=True):
     def marked(self) -> Iterator[tuple[int, str]]:
         """Yield each entry's number with the short digest of its hash."""
         for at, number in enumerate(self.numbers):
-            yield number, self.marks[at * _MARK : (at + 1) * _MARK]
+            yield number, self.marks[at * _DIGEST_LENGTH : (at + 1) * _DIGEST_LENGTH]
 
 
 class HeadFile(msgspec.Struct):
@@ -120,7 +120,7 @@ class HeadFile(msgspec.Struct):
 
 def mark(entry_hash: str) -> str:
     """Return the truncated digest of an entry's hash that a `HeadRun` stores."""
-    return base64.b64encode(hashlib.sha256(entry_hash.encode()).digest()).decode()[:_MARK]
+    return base64.b64encode(hashlib.sha256(entry_hash.encode()).digest()).decode()[:_DIGEST_LENGTH]
 
 
 def read_witness(path: Path) -> HeadFile:
@@ -204,7 +204,11 @@ def _add_to_run(runs: list[HeadRun], head: KeptHead) -> None:
         if (run.trail, run.broker) != (head.trail, head.broker):
             continue
         step = head.number - run.numbers[-1]
-        if step <= 0 or run.count >= _RUN_HEADS or not 0 <= head.seen_ms - run.since_ms < _RUN_MS:
+        if (
+            step <= 0
+            or run.count >= _MAX_RUN_HEADS
+            or not 0 <= head.seen_ms - run.since_ms < _MAX_RUN_MS
+        ):
             break
         runs[at] = msgspec.structs.replace(
             run,

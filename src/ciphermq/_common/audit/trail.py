@@ -50,7 +50,7 @@ _OTHERS: Final = "others"
 _log = get_logger("audit")
 
 
-class _Tally:
+class _EventCount:
     """An event with the number of times that it occurred within a minute."""
 
     __slots__ = ("anonymous", "count", "details", "time_ms")
@@ -106,10 +106,10 @@ class Trail:
         self._changed = threads.Condition()
         self._waiting: list[Event] = []
         self._lost = self._lost_recorded = 0
-        self._tallies: dict[tuple[str, str], _Tally] = {}
-        self._tallies_since = 0.0
+        self._counts: dict[tuple[str, str], _EventCount] = {}
+        self._counts_since = 0.0
         self._clients: dict[str, Allowance] = {}
-        self._anonymous = Allowance(self._monotonic())
+        self._unauthenticated_limit = Allowance(self._monotonic())
         self._closing = False
         self._failure = ""
         self.head: TrailHead | None = None
@@ -141,18 +141,18 @@ class Trail:
         with self._changed:
             allowance = self._clients.get(by)
             if allowance is None:
-                self._forget_quiet_clients(now)
+                self._drop_unused_rate_limits(now)
                 allowance = self._clients[by] = Allowance(now)
             if allowance.take(now):
                 self._add(Event(self._now_ms(), event, details))
             else:
-                self._tally(now, event, by, details, anonymous=False)
+                self._count_event(now, event, by, details, anonymous=False)
 
     def note_unauthenticated(self, event: str, address: str, **details: Any) -> None:
         """Record an action of an unauthenticated peer at `address` (without a port)."""
         with self._changed:
             details = {"address": address, **details}
-            self._tally(self._monotonic(), event, address, details, anonymous=True)
+            self._count_event(self._monotonic(), event, address, details, anonymous=True)
 
     def _add(self, event: Event) -> None:
         if len(self._waiting) >= AUDIT_WAITING:
@@ -162,22 +162,22 @@ class Trail:
         if len(self._waiting) == 1:
             self._changed.notify()
 
-    def _tally(
+    def _count_event(
         self, now: float, event: str, source: str, details: dict[str, Any], *, anonymous: bool
     ) -> None:
-        if not self._tallies:
-            self._tallies_since = now
+        if not self._counts:
+            self._counts_since = now
             self._changed.notify()
-        found = self._tallies.get((event, source))
+        found = self._counts.get((event, source))
         if found is None:
-            if len(self._tallies) >= AUDIT_SOURCES:
+            if len(self._counts) >= AUDIT_SOURCES:
                 source, details = _OTHERS, {"address" if anonymous else "by": _OTHERS}
-            found = self._tallies.setdefault(
-                (event, source), _Tally(self._now_ms(), details, anonymous=anonymous)
+            found = self._counts.setdefault(
+                (event, source), _EventCount(self._now_ms(), details, anonymous=anonymous)
             )
         found.count += 1
 
-    def _forget_quiet_clients(self, now: float) -> None:
+    def _drop_unused_rate_limits(self, now: float) -> None:
         if len(self._clients) >= AUDIT_SOURCES:
             self._clients = {
                 client: allowance
@@ -210,13 +210,13 @@ class Trail:
     def _work(self) -> None:
         while True:
             with self._changed:
-                while not (self._waiting or self._closing or self._tallies_due()):
-                    self._changed.wait(self._seconds_to_tallies())
+                while not (self._waiting or self._closing or self._counts_due()):
+                    self._changed.wait(self._seconds_until_counts_due())
                 if self._waiting and not self._closing:
                     # Wait a little, so that events that arrive close together share one disk sync.
                     self._changed.wait(AUDIT_RETRY if self._failure else limits.AUDIT_DELAY)
-                if self._closing or self._tallies_due():
-                    self._write_tallies()
+                if self._closing or self._counts_due():
+                    self._queue_counts()
                 closing = self._closing
                 events, self._waiting = self._waiting, []
                 lost = self._lost - self._lost_recorded
@@ -224,28 +224,28 @@ class Trail:
             if closing:
                 return
 
-    def _tallies_due(self) -> bool:
-        return bool(self._tallies) and self._seconds_to_tallies() == 0
+    def _counts_due(self) -> bool:
+        return bool(self._counts) and self._seconds_until_counts_due() == 0
 
-    def _seconds_to_tallies(self) -> float | None:
-        if not self._tallies:
+    def _seconds_until_counts_due(self) -> float | None:
+        if not self._counts:
             return None
-        return max(0.0, self._tallies_since + _MINUTE - self._monotonic())
+        return max(0.0, self._counts_since + _MINUTE - self._monotonic())
 
-    def _write_tallies(self) -> None:
+    def _queue_counts(self) -> None:
         """Turn the counts of the last minute's rate-limited events into entries.
 
         Each unauthenticated address gets its own entry, until the rate limit that all such
         addresses share is reached. The remaining counts are added up in one entry for each kind of
         event.
         """
-        tallies, self._tallies = self._tallies, {}
-        rest: dict[str, _Tally] = {}
+        tallies, self._counts = self._counts, {}
+        rest: dict[str, _EventCount] = {}
         now = self._monotonic()
         for (event, source), found in tallies.items():
-            if found.anonymous and (source == _OTHERS or not self._anonymous.take(now)):
+            if found.anonymous and (source == _OTHERS or not self._unauthenticated_limit.take(now)):
                 others = {"address": _OTHERS}
-                known = rest.setdefault(event, _Tally(found.time_ms, others, anonymous=True))
+                known = rest.setdefault(event, _EventCount(found.time_ms, others, anonymous=True))
                 known.count += found.count
             else:
                 self._add(_as_event(event, found))
@@ -315,6 +315,6 @@ class NoTrail:
 AuditTrail = Trail | NoTrail
 
 
-def _as_event(event: str, found: _Tally) -> Event:
+def _as_event(event: str, found: _EventCount) -> Event:
     since = format_time(found.time_ms)
     return Event(found.time_ms, event, {**found.details, "count": found.count, "since": since})

@@ -52,7 +52,7 @@ _ACCEPT_PAUSE: Final = 1.0
 _MAX_DISCARDED: Final = limits.MIB
 """The most bytes to read and discard from a refused request, so that an endless request can't
 occupy the event loop."""
-_NO_FAMILY: Final = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL})
+_UNSUPPORTED_FAMILY_ERRORS: Final = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL})
 
 _log = get_logger("http")
 
@@ -202,7 +202,7 @@ class HttpServer:
             async with asyncio.timeout(HTTP_TIMEOUT):
                 try:
                     request = await _read(connection, sock, peer)
-                    self._protect(asyncio.current_task())
+                    self._mark_answering(asyncio.current_task())
                     response = await self._respond(request)
                 except h11.RemoteProtocolError as error:
                     status = HTTPStatus(error.error_status_hint)
@@ -212,7 +212,7 @@ class HttpServer:
                 if request is None:
                     await _discard_rest(sock)
 
-    def _protect(self, task: asyncio.Task[None] | None) -> None:
+    def _mark_answering(self, task: asyncio.Task[None] | None) -> None:
         """Record that the connection of `task` has sent its request, and is being answered.
 
         `_evict` normally spares such a connection, and closes an idle one instead.
@@ -241,7 +241,9 @@ def _listen(addresses: Mapping[Any, socket.AddressFamily]) -> list[socket.socket
             try:
                 sock = socket.create_server(where, family=family, backlog=limits.LISTEN_BACKLOG)
             except OSError as error:
-                if error.errno in _NO_FAMILY and (sockets or number < len(addresses)):
+                if error.errno in _UNSUPPORTED_FAMILY_ERRORS and (
+                    sockets or number < len(addresses)
+                ):
                     continue
                 raise
             sockets.append(undo.enter_context(sock))

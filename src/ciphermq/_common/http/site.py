@@ -178,10 +178,10 @@ class Site:
         self._actions = actions or {}
         self._logins = logins
         self._hosts = hosts
-        self._open_here = open_here
+        self._allow_local_readers = open_here
         self._how_to_log_in = how_to_log_in
         self._content = content
-        self._acting: set[asyncio.Task[str]] = set()
+        self._running_actions: set[asyncio.Task[str]] = set()
         self._cached: dict[tuple[str, str], _CachedView] = {}
 
     async def answer(self, request: Request) -> Response:
@@ -211,7 +211,7 @@ class Site:
         if name not in self._views:
             raise Refusal(HTTPStatus.NOT_FOUND, "There is no such page")
         client = self._client(request)
-        if client is None and not (self._open_here and origin.is_near(request)):
+        if client is None and not (self._allow_local_readers and origin.is_near(request)):
             raise Refusal(HTTPStatus.UNAUTHORIZED, self._how_to_log_in)
         view, now_ms = await self._make(name, request.query)
         return as_json(
@@ -261,12 +261,12 @@ class Site:
         # The action runs in its own task, so that it finishes even if the browser disconnects.
         # Otherwise a change could be left half done and unrecorded.
         task = asyncio.get_running_loop().create_task(act(client, members.get("name", "")))
-        self._acting.add(task)
-        task.add_done_callback(self._acted)
+        self._running_actions.add(task)
+        task.add_done_callback(self._on_action_done)
         return {"said": await asyncio.shield(task)}
 
-    def _acted(self, task: asyncio.Task[str]) -> None:
-        self._acting.discard(task)
+    def _on_action_done(self, task: asyncio.Task[str]) -> None:
+        self._running_actions.discard(task)
         self._cached.clear()  # the next view must show the action's result
 
     def _log_in(self, token: str, address: str) -> str:

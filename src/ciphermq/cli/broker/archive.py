@@ -133,7 +133,9 @@ def back_up(config: Path, target: Path, *, progress: Progress | None = None) -> 
         )
         disk.write_file(work / MANIFEST, msgspec.json.format(msgspec.json.encode(manifest)))
         summary = _check(work / JOURNAL, work / CATALOG, files)
-    return msgspec.structs.replace(summary, directory=str(target), elsewhere=_elsewhere(settings))
+    return msgspec.structs.replace(
+        summary, directory=str(target), elsewhere=_external_stores(settings)
+    )
 
 
 def restore(
@@ -159,12 +161,12 @@ def restore(
         if manifest.source:
             in_place = in_place or manifest.source == str(target.resolve())
         else:  # a backup of an older version doesn't say where it is from
-            in_place = in_place or _obstacle(places, files) is None
+            in_place = in_place or _file_in_the_way(places, files) is None
         placed = [] if in_place else places.bring_inside()
         placed += [f"{name} is in {path}" for name, path in places.outside().items()]
-        if (path := _obstacle(places, files)) is not None:
+        if (path := _file_in_the_way(places, files)) is not None:
             raise UsageError(f"{path} exists already: a restore overwrites nothing")
-        _begin(places, undo)
+        _mark_restoring(places, undo)
         total, done = sum(file.size for file in files.values()), 0
         for name, file in files.items():
             if not (path := places.of(name)).exists():
@@ -180,8 +182,8 @@ def restore(
         restored = Marker(journal, manifest.catalog, accepted=True, loss=new_loss_id())
         write_marker(places.data / INNER, restored)
         undo.pop_all()
-    warnings = _rolled_back(target / CONFIG, manifest.made)
-    if (shared := _elsewhere(places.settings)) and manifest.source != str(target.resolve()):
+    warnings = _rollback_warnings(target / CONFIG, manifest.made)
+    if (shared := _external_stores(places.settings)) and manifest.source != str(target.resolve()):
         warnings.append(
             f"{target / CONFIG} still names {shared}: unless this broker replaces the one that was "
             "backed up, give it others before you start it"
@@ -189,13 +191,13 @@ def restore(
     return msgspec.structs.replace(
         summary,
         directory=str(target),
-        elsewhere=_elsewhere(places.settings),
+        elsewhere=_external_stores(places.settings),
         placed=placed,
         warnings=warnings,
     )
 
 
-def _obstacle(places: Placement, files: dict[str, File]) -> Path | None:
+def _file_in_the_way(places: Placement, files: dict[str, File]) -> Path | None:
     """Return an existing file that is in the way of the restore, or None.
 
     A file that is identical to its copy in the backup is not in the way.
@@ -209,7 +211,7 @@ def _obstacle(places: Placement, files: dict[str, File]) -> Path | None:
     return None
 
 
-def _begin(places: Placement, undo: contextlib.ExitStack) -> None:
+def _mark_restoring(places: Placement, undo: contextlib.ExitStack) -> None:
     """Mark the data as being restored, so that no broker starts after an interrupted restore."""
     path = places.data / INNER
     if path.exists():
@@ -235,7 +237,7 @@ def _restore_file(backup: Path, name: str, file: File, path: Path) -> None:
     disk.sync_directory(path.parent)
 
 
-def _rolled_back(config: Path, made: str) -> list[str]:
+def _rollback_warnings(config: Path, made: str) -> list[str]:
     """Return warnings about the revocations and access changes that a restore has rolled back."""
     settings = load_server_settings(config, secrets=False)
     found = []
@@ -263,7 +265,7 @@ def _rolled_back(config: Path, made: str) -> list[str]:
     return found
 
 
-def _elsewhere(settings: ServerSettings) -> str:
+def _external_stores(settings: ServerSettings) -> str:
     database = settings.database
     if database is None:
         return ""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from ciphermq.server.settings.values import Address
 
-_ANY: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  (to connect to, not to listen on)
+_LOOPBACK_FOR_WILDCARD: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  (to connect to, not to listen on)
 
 
 def health(
@@ -64,7 +64,7 @@ def health(
     expected = None
     if url is None:
         path = config if config is not None else home_directory(home) / "server" / "config.toml"
-        url, expected = _configured(path)
+        url, expected = _configured_addresses(path)
     status, answer = _ask(url, "live" if live else "ready", timeout, expected)
     if status != HTTPStatus.OK:
         raise Unavailable(f"{url} is not {'live' if live else 'ready'}: {answer}")
@@ -74,7 +74,7 @@ def health(
         print(f"{url}: {'live (readiness was not checked)' if live else 'ready'}")
 
 
-def _configured(path: Path) -> tuple[str, Address | None]:
+def _configured_addresses(path: Path) -> tuple[str, Address | None]:
     """Return the URL of a configured broker's HTTP server, and the address for its clients."""
     from ciphermq.server.settings import load_server_settings
     from ciphermq.server.settings.values import Address
@@ -86,7 +86,7 @@ def _configured(path: Path) -> tuple[str, Address | None]:
             f"{path}: the health check needs the broker's HTTP port, but http.address is off or "
             "has port 0. Set a fixed port there, or give the address with --url"
         )
-    where = Address(_ANY.get(address.host, address.host), address.port)
+    where = Address(_LOOPBACK_FOR_WILDCARD.get(address.host, address.host), address.port)
     return f"http://{where}", broker if broker.port else None
 
 

@@ -26,7 +26,7 @@ async def delete_owned(
     for row in owned:
         if if_unused and row["consumers"]:
             raise PreconditionFailed(f"{row['name']!r} still has a receiver: stop it first")
-        if if_empty and _count(row) and not _has_only_answers(row["name"]):
+        if if_empty and _count(row) and not _is_receipt_or_reply_queue(row["name"]):
             raise PreconditionFailed(
                 f"{row['name']!r} still has messages: let {owner!r} handle them, or purge them"
             )
@@ -35,7 +35,7 @@ async def delete_owned(
     return {
         row["name"]: await client.delete_queue(
             row["name"],
-            if_empty=if_empty and not _has_only_answers(row["name"]),
+            if_empty=if_empty and not _is_receipt_or_reply_queue(row["name"]),
             if_unused=if_unused,
         )
         for row in owned
@@ -62,6 +62,6 @@ def _count(row: dict[str, Any]) -> int:
     return int(row["messages_ready"] + row["messages_unacked"] + row.get("messages_delayed", 0))
 
 
-def _has_only_answers(queue: str) -> bool:
+def _is_receipt_or_reply_queue(queue: str) -> bool:
     """Return whether `queue` is for receipts or replies, which only its owner has any use for."""
     return bool(receipt_queue_owner(queue) or reply_queue_owner(queue))

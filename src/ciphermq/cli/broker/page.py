@@ -14,7 +14,7 @@ from ciphermq.cli.common.loop import run
 from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.output import print_json
 
-_HERE: Final = ("127.0.0.1", "[::1]", "::1", "localhost")
+_LOOPBACK_HOSTS: Final = ("127.0.0.1", "[::1]", "::1", "localhost")
 _ANYWHERE: Final = ("0.0.0.0", "[::]", "")  # noqa: S104  (to connect to, not to listen on)
 
 
@@ -55,7 +55,7 @@ def page(
         print_json({"url": url, "seconds": limits.HTTP_LINK_LIFETIME})
         return
     print(url)
-    if host in _HERE and broker not in _HERE:
+    if host in _LOOPBACK_HOSTS and broker not in _LOOPBACK_HOSTS:
         print(
             f"ciphermq: the page is only on the broker's machine: bring it here with "
             f"`ssh -L {port}:127.0.0.1:{port} {broker}`, or open the link there",

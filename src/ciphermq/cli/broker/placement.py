@@ -81,14 +81,15 @@ class Placement:
     def _load(self) -> None:
         self.settings = load_server_settings(self._config, secrets=False)
         self._paths = {
-            name: self._during_restore(path) for name, path in _configured(self.settings).items()
+            name: self._path_during_restore(path)
+            for name, path in _configured(self.settings).items()
         }
         self._has_crl = CRL in self._paths and os.path.exists(self._paths[CRL])  # noqa: PTH110
         self.data = self._paths[_DATA]
         self.journal = self.data / self.settings.storage.journal_directory.name
         self.catalog = self.data / self.settings.storage.catalog_path.name
 
-    def _during_restore(self, path: Path) -> Path:
+    def _path_during_restore(self, path: Path) -> Path:
         """Return where `path` is while the restore runs.
 
         The target directory doesn't exist yet, so a path in it is mapped to the temporary
@@ -137,7 +138,7 @@ class Placement:
         moved = {
             name: path
             for name, path in _configured(self.settings, keys).items()
-            if self.is_outside(self._during_restore(path)) and not _in_environment(keys[name])
+            if self.is_outside(self._path_during_restore(path)) and not _in_environment(keys[name])
         }
         if not moved:
             return []
@@ -149,7 +150,7 @@ class Placement:
         said = []
         for name, former in moved.items():
             setting = ".".join(keys[name])
-            if self.is_outside(self._during_restore(_configured(self.settings, keys)[name])):
+            if self.is_outside(self._path_during_restore(_configured(self.settings, keys)[name])):
                 raise UsageError(
                     f"{setting} of the backup's configuration is {former}, outside of "
                     f"{self._target}, and can't be changed: use --in-place to restore it there"

@@ -81,7 +81,7 @@ async def _serve(
     asked: list[float] = []
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, _asked_to_stop, stop, asked)
+        loop.add_signal_handler(number, _on_stop_signal, stop, asked)
 
     def hung_up() -> None:
         if attended and not has_terminal():
@@ -132,7 +132,7 @@ def _tune_gc() -> None:
     gc.set_threshold(_GC_THRESHOLD)
 
 
-def _asked_to_stop(stop: asyncio.Event, asked: list[float]) -> None:
+def _on_stop_signal(stop: asyncio.Event, asked: list[float]) -> None:
     """Handle SIGTERM or SIGINT: the first stops the broker cleanly, and a second exits at once.
 
     `asked` has the times at which the earlier signals arrived.

@@ -256,7 +256,7 @@ def _install(files: dict[str, str], directory: Path, steps: Sequence[str], *, no
             _run(step)
 
 
-def _check_reach(unit: systemd.Unit, opened: Sequence[Path], *, installs: bool) -> None:
+def _check_reachable(unit: systemd.Unit, opened: Sequence[Path], *, installs: bool) -> None:
     """Raise `UsageError` if the unit's user can't reach the unit's files.
 
     If the unit is only printed or is written elsewhere, just warn: it may be for another machine.
@@ -344,13 +344,13 @@ def _steps(units: Sequence[systemd.Unit], *, installs: bool) -> list[str]:
     """Return the shell commands that root runs after the units were written."""
     steps = []
     for unit in units:
-        opened = _directories_to_open(unit)
-        _check_reach(unit, opened, installs=installs)
+        opened = _directories_to_make_passable(unit)
+        _check_reachable(unit, opened, installs=installs)
         steps += _access_steps(unit, opened)
     return [*dict.fromkeys(steps), *_start([unit.name for unit in units])]
 
 
-def _directories_to_open(unit: systemd.Unit) -> list[Path]:
+def _directories_to_make_passable(unit: systemd.Unit) -> list[Path]:
     """Return the deployment's directories that need `chmod a+rx`, for the unit's user to enter.
 
     `ciphermq init` makes these directories private. But when one machine runs the broker and the

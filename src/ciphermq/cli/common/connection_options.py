@@ -54,7 +54,7 @@ class ConnectionOptions(NamedTuple):
     pin_file: Path | None = None
 
 
-def _access(
+def _connection_options(
     *,
     identity: IdentityOption = None,
     url: UrlOption = None,
@@ -75,12 +75,12 @@ def with_access(
     """
     signature = inspect.signature(command, eval_str=True)
     own = list(signature.parameters.values())[1:]
-    options = dict(inspect.signature(_access, eval_str=True).parameters)
+    options = dict(inspect.signature(_connection_options, eval_str=True).parameters)
     options["identity"] = options["identity"].replace(annotation=identity)
 
     @functools.wraps(command)
     def wrapper(**given: Any) -> None:
-        access = _access(**{name: given.pop(name) for name in options})
+        access = _connection_options(**{name: given.pop(name) for name in options})
         command(access, **given)
 
     keyword = inspect.Parameter.KEYWORD_ONLY

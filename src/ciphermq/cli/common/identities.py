@@ -96,11 +96,11 @@ def open_authority(
     if deployment.identities.is_dir() and not os.access(deployment.identities, os.R_OK | os.X_OK):
         typer.echo(f"warning: the CRLs in {deployment.identities} can't be read", err=True)
     places = [deployment.server, deployment.admin, *deployment.identities.glob("*")]
-    _catch_up(authority, [*places, mounts, *mounts.glob("*")] if mounts else places)
+    _recover_forgotten_crls(authority, [*places, mounts, *mounts.glob("*")] if mounts else places)
     return authority
 
 
-def _catch_up(authority: Authority, directories: list[Path]) -> None:
+def _recover_forgotten_crls(authority: Authority, directories: list[Path]) -> None:
     """Give the CA back the revocations of any newer CRL of its own that is in `directories`.
 
     A CA that was restored from a backup doesn't know the CRLs that it has signed since. Its next

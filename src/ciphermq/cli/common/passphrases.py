@@ -150,7 +150,7 @@ def new_for_ca(file: Path | None) -> str:
     given = given_passphrase(file)
     if given is not None:
         return given
-    return _no_command(_ask("New passphrase for the CA", confirm=True))
+    return _refuse_pasted_command(_ask("New passphrase for the CA", confirm=True))
 
 
 def new(file: Path | None, what: str, *, given: Given = given_passphrase) -> str | None:
@@ -191,8 +191,8 @@ def _ask_optional(what: str) -> str | None:
         return None
     question = f"New passphrase for {what} (empty: none)"
     _check_no_typeahead(question)
-    while typed := _no_command(_hidden(question)):
-        if _hidden("Repeat for confirmation") == typed:
+    while typed := _refuse_pasted_command(_prompt_hidden(question)):
+        if _prompt_hidden("Repeat for confirmation") == typed:
             return typed
         typer.echo("The two don't match. Try again.", err=True)
     return None
@@ -217,7 +217,7 @@ def _check_no_typeahead(prompt: str) -> None:
     _asked = True
 
 
-def _no_command(typed: str) -> str:
+def _refuse_pasted_command(typed: str) -> str:
     """Return the passphrase `typed`, or raise `PassphraseError` if it is a pasted command."""
     if typed.startswith("ciphermq "):
         raise PassphraseError(
@@ -226,5 +226,5 @@ def _no_command(typed: str) -> str:
     return typed
 
 
-def _hidden(prompt: str) -> str:
+def _prompt_hidden(prompt: str) -> str:
     return str(typer.prompt(prompt, default="", show_default=False, hide_input=True, err=True))

@@ -36,14 +36,18 @@ class _Conversion:
     """
 
     def __init__(self, parameter: Any) -> None:
-        self._typers = parameter.get_runtime_param
+        self._typer_conversion = parameter.get_runtime_param
 
     def __call__(self) -> _Conversion:
         return self
 
     def coerce(self, value: object, param: Any, ctx: typer.Context) -> object:
         converted = _plain(value, param)
-        return self._typers().coerce(value, param, ctx) if converted is _NOT_PLAIN else converted
+        return (
+            self._typer_conversion().coerce(value, param, ctx)
+            if converted is _NOT_PLAIN
+            else converted
+        )
 
 
 def _plain(value: object, parameter: Any) -> object:

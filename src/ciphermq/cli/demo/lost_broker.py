@@ -42,11 +42,11 @@ MIN_MESSAGES: Final = 100
 
 _BROKER: Final = "broker"
 _WORKERS: Final = ("worker-1", "worker-2", "worker-3")
-_IN_FLIGHT: Final = 0.05
+_IN_FLIGHT_FRACTION: Final = 0.05
 """The fraction of all orders that the shop may send ahead of the workers' payments. This ensures
 that messages are in flight whenever a process is killed.
 """
-_PILED_UP: Final = 0.1
+_BACKLOG_FRACTION: Final = 0.1
 """The fraction of all orders that waits in the broker's queue when its data is deleted."""
 _POLL_INTERVAL: Final = 0.02
 _STALL_TIMEOUT: Final = 180.0
@@ -199,12 +199,12 @@ class LostBrokerRun:
         ):
             await shop.create_tables(SHOP)
             await billing.create_tables(BILLING)
-            self._let_shop_take(0)
+            self._allow_orders(0)
             self._start(_BROKER, *_WORKERS)
             await self._until_workers_consume()
             self._start(SHOP)
             began = time.monotonic()
-            await self._take_steps(billing)
+            await self._inject_faults(billing)
             self.seconds = time.monotonic() - began
             for name in (*_WORKERS, _BROKER):
                 self._processes[name].stop()
@@ -213,7 +213,7 @@ class LostBrokerRun:
             rows = await billing.rows("SELECT number, line, worker FROM payments")
         return check_payments(self._lines, rows)
 
-    async def _take_steps(self, billing: ServiceDatabase) -> None:
+    async def _inject_faults(self, billing: ServiceDatabase) -> None:
         steps: dict[float, Callable[[], Awaitable[None]]] = {
             0.1: partial(self._restart, _WORKERS[0]),
             0.2: partial(self._restart, SHOP),
@@ -233,10 +233,10 @@ class LostBrokerRun:
                 return int(count)
 
             for share, step in steps.items():
-                self._let_shop_take(round((share + _IN_FLIGHT) * total))
+                self._allow_orders(round((share + _IN_FLIGHT_FRACTION) * total))
                 await self._until(paid, partial(int.__le__, round(share * total)), "payments")
                 await step()
-            self._let_shop_take(total)
+            self._allow_orders(total)
             # Wait until the shop exits, which it does when every order has its receipt. Don't wait
             # for a number of payments, because that number is what the demo checks.
             await self._until(paid, lambda _: not self._processes[SHOP].running, "payments")
@@ -257,8 +257,8 @@ class LostBrokerRun:
         The workers are suspended first, so that confirmed messages pile up and are deleted too.
         """
         self._signal_workers(signal.SIGSTOP)
-        piled_up = round(_PILED_UP * len(self._lines))
-        self._let_shop_take(self._demand + piled_up)
+        piled_up = round(_BACKLOG_FRACTION * len(self._lines))
+        self._allow_orders(self._demand + piled_up)
         async with self._administrator() as client:
 
             async def waiting() -> int:
@@ -308,7 +308,7 @@ class LostBrokerRun:
             if (process := self._processes[name]).running:
                 os.kill(process.pid, number)
 
-    def _let_shop_take(self, orders: int) -> None:
+    def _allow_orders(self, orders: int) -> None:
         self._demand = orders
         disk.write_file(self._directory / "demand", b"%d" % orders, replace=True)
 

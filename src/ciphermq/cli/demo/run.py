@@ -152,7 +152,7 @@ class DemoRun:
         sender = self._start_sender(deployment)
         with progress_bar(self._console) as progress:
             bar = progress.add_task("received", total=len(lines))
-            for share in self._shares(sender):
+            for share in self._poll_progress(sender):
                 progress.update(bar, completed=int(share * len(lines)))
                 if self._planned_kills and share >= self._planned_kills[0][0]:
                     self._planned_kills.pop(0)[1](deployment)
@@ -194,7 +194,7 @@ class DemoRun:
 
     # --- watching -------------------------------------------------------------------------------
 
-    def _shares(self, sender: CommandProcess) -> Iterator[float]:
+    def _poll_progress(self, sender: CommandProcess) -> Iterator[float]:
         """Poll and yield the fraction received, until all has arrived and the sender has exited."""
         total = self._sent.stat().st_size
         size, changed = 0, time.monotonic()

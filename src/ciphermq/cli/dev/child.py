@@ -44,7 +44,7 @@ DEV_STOP_TIMEOUT: Final = 10.0  # limit
 developer is waiting, and an interrupted handler gets its message again.
 """
 
-_NEXT_STOP: Final = 2.0
+_STEPPING_GRACE: Final = 2.0
 """Seconds for which a service still counts as being debugged after the debugger resumes it.
 
 The developer may be stepping through the code, and about to stop again.
@@ -81,7 +81,7 @@ class SupervisorLink:
                 if "changed" in message:
                     self._send(_first_imported(message["changed"]))
                 elif "is_debugged" in message:
-                    self._send(debugger.resumed_at() > time.monotonic() - _NEXT_STOP)
+                    self._send(debugger.resumed_at() > time.monotonic() - _STEPPING_GRACE)
                 elif "typed" in message:
                     self.typed.put(message["typed"])
                 else:

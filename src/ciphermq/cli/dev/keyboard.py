@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.cli.dev.log import MergedLog
 
-_NEXT_PROMPT: Final = 0.3
+_NEXT_PROMPT_DELAY: Final = 0.3
 """After an answer, a debugger gets this many seconds to show its next prompt. Only then is another
 service's waiting prompt shown again.
 """
@@ -46,7 +46,7 @@ class Keyboard:
             return await prompt.answer
         finally:
             self._prompts.remove(prompt)
-            loop.call_later(_NEXT_PROMPT, self._show_newest)
+            loop.call_later(_NEXT_PROMPT_DELAY, self._show_newest)
 
     def _show_newest(self) -> None:
         if self._prompts and self._prompts[-1] is not self._shown:

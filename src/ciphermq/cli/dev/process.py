@@ -24,7 +24,7 @@ With ``python -m``, the module `child` would be named ``__main__``. Tracebacks w
 frames as if they were the application's.
 """
 
-_LAST_OUTPUT: Final = 2.0
+_OUTPUT_DRAIN_TIMEOUT: Final = 2.0
 """How long to keep reading output after a process has ended. A limit is needed, because a daemon
 that the process started may hold the pipe open.
 """
@@ -138,7 +138,7 @@ async def started(
         process = DevProcess(spawned, reader, writer)
         copying = asyncio.create_task(_copy_lines(pipe, dispatch))
         stack.callback(copying.cancel)
-        stack.push_async_callback(asyncio.wait, [copying], timeout=_LAST_OUTPUT)
+        stack.push_async_callback(asyncio.wait, [copying], timeout=_OUTPUT_DRAIN_TIMEOUT)
         stack.push_async_callback(process.stop)
         yield process
 

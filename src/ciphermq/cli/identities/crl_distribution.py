@@ -38,7 +38,7 @@ def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list
         for path in [*broker, *identities]:
             try:
                 if path == deployment.server:
-                    _give_to_broker(path, crl)
+                    _install_for_broker(path, crl)
                 else:
                     enrol.install_crl(path, crl)
             except (CipherMQError, OSError) as error:
@@ -48,7 +48,7 @@ def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list
     return places, missed
 
 
-def _give_to_broker(directory: Path, crl: RevocationList) -> None:
+def _install_for_broker(directory: Path, crl: RevocationList) -> None:
     """Replace this CA's CRL in the broker's file, and keep the CRLs of other trusted CAs."""
     from ciphermq.client.identity import files
     from ciphermq.crypto.pki import crl_file, names

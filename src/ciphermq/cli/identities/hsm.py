@@ -201,7 +201,7 @@ def wrap(
     from ciphermq.crypto.keystore.pkcs11 import discovery
     from ciphermq.crypto.keystore.pkcs11.pin import check_source
 
-    identity = _identity_unless(file, identity, out)
+    identity = _target_identity(file, identity, out)
     check_source(pin_source, "--pin-source")
     chosen = discovery.key_id(key_id)
     if identity is not None:
@@ -212,7 +212,7 @@ def wrap(
         wrap_identity(path, opened_token, chosen, phrase=phrase, pin_source=pin_source, pkcs1=pkcs1)
         done = path
     else:
-        assert file is not None  # noqa: S101 - `_identity_unless` has checked it
+        assert file is not None  # noqa: S101 - `_target_identity` has checked it
         opened_token = tokens.open_token(module, token, pin_file)
         done = check_new(out) if out is not None else file
         wrap_file(file, done, opened_token, chosen, pkcs1=pkcs1)
@@ -241,7 +241,7 @@ def unwrap(
     from ciphermq.client.identity.tokens import unwrap_file, unwrap_identity
     from ciphermq.crypto.keystore.pkcs11.wrapping import read
 
-    identity = _identity_unless(file, identity, out)
+    identity = _target_identity(file, identity, out)
     if identity is not None:
         path = lookup.find_for_client(identity, home)
         opened_token = _token_of(path, module, None, pin_file)
@@ -251,7 +251,7 @@ def unwrap(
         unwrap_identity(path, opened_token, phrase=phrase)
         done, state = path, "not encrypted" if phrase is None else "under its passphrase"
     else:
-        assert file is not None  # noqa: S101 - `_identity_unless` has checked it
+        assert file is not None  # noqa: S101 - `_target_identity` has checked it
         opened_token = tokens.open_token(module, token, pin_file, wrapped=read(file))
         done, state = check_new(out) if out is not None else file, "not encrypted"
         unwrap_file(file, done, opened_token)
@@ -272,7 +272,7 @@ def _token_of(path: Path, module: Path | None, token: str | None, pin_file: Path
     return open_token(path, held, tokens.pin(pin_file, str(held.address())))
 
 
-def _identity_unless(file: Path | None, identity: str | None, out: Path | None) -> str | None:
+def _target_identity(file: Path | None, identity: str | None, out: Path | None) -> str | None:
     """Return the identity that the command applies to, or None if it applies to `file`."""
     if file is None and identity is None:
         identity = os.environ.get("CIPHERMQ_IDENTITY") or None

@@ -131,7 +131,7 @@ def list_(home: HomeOption = None, as_json: JsonOption = False) -> None:
 
     deployment = Deployment(home_directory(home))
     found = [_described(path) for path in lookup.known(deployment.home)]
-    found += _elsewhere(deployment, {entry["name"] for entry in found})
+    found += _clients_on_other_machines(deployment, {entry["name"] for entry in found})
     if as_json:
         print_json(found)
         return
@@ -192,7 +192,7 @@ def _described(path: Path) -> dict[str, Any]:
         return {**unusable, "directory": str(path), "warnings": [str(error)]}
 
 
-def _elsewhere(deployment: Deployment, here: set[str]) -> list[dict[str, Any]]:
+def _clients_on_other_machines(deployment: Deployment, here: set[str]) -> list[dict[str, Any]]:
     """Return the clients that the CA has certified and whose identities are on other machines."""
     from ciphermq.client.identity import view
     from ciphermq.crypto.pki import revoke

@@ -68,7 +68,7 @@ def list_(access: ConnectionOptions, as_json: JsonOption = False) -> None:
     trust_file = _trust_file(access)
     known, pins = trust_file.clients(), trust_file.v1_pins()
     entries = [
-        {"client": name, **_remembered(known.get(name)), "one_x_key": pins.get(name)}
+        {"client": name, **_trust_fields(known.get(name)), "one_x_key": pins.get(name)}
         for name in sorted(known.keys() | pins.keys())
     ]
     if as_json:
@@ -120,7 +120,7 @@ def show(
     problem: CipherMQError | None = None
     if not offline:
         try:
-            record = _ask_for(access, load_identity(access), name)
+            record = _fetch_key_record(access, load_identity(access), name)
             about |= _described(record)
             _warn([key_records.warning(record, now_ms())])
         except TransportError as error:
@@ -130,7 +130,7 @@ def show(
     trust_file = _trust_file(access)
     known, pin = trust_file.known(name), trust_file.v1_pin(name)
     if known is not None:
-        about |= _remembered(known)
+        about |= _trust_fields(known)
     if pin is not None:
         about["one_x_key"] = pin
         if isinstance(problem, UnknownReceiver):
@@ -171,7 +171,7 @@ def fingerprint(
                 f"this identity knows no key of {name!r}: repeat the command without --offline"
             )
         else:
-            record = _ask_for(access, load_identity(access), name)
+            record = _fetch_key_record(access, load_identity(access), name)
             digest, how = record.certificate_key_sha256.hex(), "on first sight"
     if as_json:
         print_json({"client": name, "certificate_key": digest, "trusted": how})
@@ -222,7 +222,7 @@ def trust(
         _check_terminal()
         identity = load_identity(access)
         trust_file = identity.trust
-        digest = _offered(access, identity, name)
+        digest = _current_certificate_key(access, identity, name)
         known = trust_file.known(name)
         if known is not None and known.pin != digest.hex():
             before = key_records.fingerprint(bytes.fromhex(known.pin))
@@ -371,7 +371,7 @@ def _trust_file(access: ConnectionOptions) -> Any:
     return found
 
 
-def _ask_for(access: ConnectionOptions, identity: Identity, name: str) -> VerifiedRecord:
+def _fetch_key_record(access: ConnectionOptions, identity: Identity, name: str) -> VerifiedRecord:
     """Fetch and verify the newest key record of `name`. The identity remembers the record."""
 
     async def question() -> VerifiedRecord:
@@ -386,10 +386,10 @@ async def _register(access: ConnectionOptions, identity: Identity) -> None:
         await client.register_key()
 
 
-def _offered(access: ConnectionOptions, identity: Identity, name: str) -> bytes:
+def _current_certificate_key(access: ConnectionOptions, identity: Identity, name: str) -> bytes:
     """Return the hash of the certificate key that `name` has now, even if it is not trusted."""
     try:
-        return _ask_for(access, identity, name).certificate_key_sha256
+        return _fetch_key_record(access, identity, name).certificate_key_sha256
     except CertificateKeyChanged:
         known = identity.trust.known(name)
         if known is None or known.offered is None:
@@ -406,7 +406,7 @@ def _described(record: VerifiedRecord) -> dict[str, Any]:
     }
 
 
-def _remembered(known: KnownClient | None) -> dict[str, Any]:
+def _trust_fields(known: KnownClient | None) -> dict[str, Any]:
     if known is None:
         return dict.fromkeys(("version", "certificate_key", "trusted", "since", "refused_key"))
     return {

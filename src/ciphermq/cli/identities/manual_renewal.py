@@ -110,8 +110,8 @@ def renew(
                             path, authority=authority, now_ms=now_ms(), passphrase=phrase
                         )
                     else:
-                        renewed = _with_same_key(deployment, authority, each)
-                    done.append(_hand_over(authority, each, renewed, file, broker))
+                        renewed = _renew_with_same_key(deployment, authority, each)
+                    done.append(_write_and_describe(authority, each, renewed, file, broker))
                 except (CipherMQError, OSError) as error:
                     if not many:
                         raise
@@ -165,7 +165,9 @@ def _file_for(deployment: Deployment, name: str, out: Path | None) -> Path | Non
     return check_new(out / f"{name}.signed" if out.is_dir() else out)
 
 
-def _with_same_key(deployment: Deployment, authority: Authority, name: str) -> RenewedCertificates:
+def _renew_with_same_key(
+    deployment: Deployment, authority: Authority, name: str
+) -> RenewedCertificates:
     from ciphermq.client.identity import enrol
 
     if _is_here(deployment, name):
@@ -173,7 +175,7 @@ def _with_same_key(deployment: Deployment, authority: Authority, name: str) -> R
     return enrol.renew_elsewhere(name, authority=authority, now_ms=now_ms())
 
 
-def _hand_over(
+def _write_and_describe(
     authority: Authority,
     name: str,
     renewed: RenewedCertificates,

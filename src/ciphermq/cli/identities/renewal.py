@@ -231,7 +231,7 @@ def renew(
     )
     written = _update_mounts(mounts, authority, done) if mounts else []
     _print_run(done, written, as_json=as_json)
-    _warn_of_forgotten(done)
+    _warn_of_unknown_certificates(done)
     if recover:
         warn_of_lapsed(authority, authority.enrolment.clients)
     faults = [f"{where}: {why}" for where, why in done.failures.items()]
@@ -241,7 +241,7 @@ def renew(
         raise Unfinished("; ".join(faults))
 
 
-def _warn_of_forgotten(done: RenewalRun) -> None:
+def _warn_of_unknown_certificates(done: RenewalRun) -> None:
     from ciphermq.crypto.pki.issued import issued_as
 
     holders = map(issued_as, done.unknown)

@@ -240,7 +240,7 @@ def import_(
     if key is not None and imported.kind != "certificate":
         raise UsageError(f"{file} has its own keys: --key is only for a certificate")
     try:
-        path = to or _own_place(
+        path = to or _identity_directory(
             imported.name, home, required=imported.kind == "certificate" and key is None
         )
     except IdentityNotFound as error:
@@ -325,7 +325,7 @@ def request(
     from ciphermq.crypto.pki.verify import key_sha256
 
     check_issuable(name)
-    path = to or _own_place(name, home, required=False)
+    path = to or _identity_directory(name, home, required=False)
     file = check_new(file or Path(f"{name}.request"))
     plan = None
     if (path / files.SETTINGS).is_file():
@@ -362,7 +362,7 @@ def request(
     print(f"  ciphermq identity import {name}.signed")
 
 
-def _own_place(name: str, home: Path | None, *, required: bool) -> Path:
+def _identity_directory(name: str, home: Path | None, *, required: bool) -> Path:
     """Return the directory of the identity `name`.
 
     If the identity doesn't exist, return the path where it should be created, or raise

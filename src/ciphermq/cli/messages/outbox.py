@@ -295,7 +295,7 @@ def _rejected(outbox: OutboxBase) -> list[RejectedMessage]:
     return store.read(rejected_messages.listed(store.now_ms()))
 
 
-def _own_routes(outbox: OutboxBase, to: str) -> set[int]:
+def _routes_only_to(outbox: OutboxBase, to: str) -> set[int]:
     """Return the ids of the Outbox's destinations (routes) whose only receiver is `to`.
 
     Raises `UsageError` if no destination has that receiver.
@@ -364,7 +364,7 @@ def retry(
     with _open(database) as outbox:
         if all_rejected:
             _require_rejected_tables(outbox, database, writes=True)
-        routes = None if to is None else _own_routes(outbox, to)
+        routes = None if to is None else _routes_only_to(outbox, to)
         entries = outbox.failed() if everything else []
         rejections = _rejected(outbox) if all_rejected else []
         if to is not None:

@@ -142,7 +142,7 @@ class AppendedFile:
         self._file.close()
 
 
-class _Narrowed(Exception):
+class _RollBack(Exception):
     """Raised to roll back an Inbox transaction.
 
     Beginning the transaction has removed the duplicates from its batches, and the rollback doesn't
@@ -184,10 +184,10 @@ class KeptFile:
             )
             stack.callback(self._file.close)
             self._file.recover()
-            self._adopt_length(database, path)
+            self._store_length(database, path)
             self._parts = stack.pop_all()
 
-    def _adopt_length(self, database: sqlite3.Connection, path: Path) -> None:
+    def _store_length(self, database: sqlite3.Connection, path: Path) -> None:
         """Store the file's length, and warn if the last run left a different length."""
         size = os.fstat(self._file.descriptor).st_size
         database.execute("INSERT OR IGNORE INTO ciphermq_files VALUES (?, ?)", (self._key, size))
@@ -213,10 +213,10 @@ class KeptFile:
         try:
             with (
                 self._explained(),
-                contextlib.suppress(_Narrowed),
+                contextlib.suppress(_RollBack),
                 self._inbox.transaction(*batches),
             ):
-                raise _Narrowed
+                raise _RollBack
         except AlreadyDone:
             return
         while True:
@@ -226,7 +226,7 @@ class KeptFile:
                 # Put the duplicates back into the batches, so that the real transaction acks them.
                 for batch, bits in zip(batches, delivered, strict=True):
                     batch.narrow(bits)
-            with self._explained(), contextlib.suppress(_Narrowed):
+            with self._explained(), contextlib.suppress(_RollBack):
                 self._commit(batches, rendered, self._file.append(data))
                 return
 
@@ -244,7 +244,7 @@ class KeptFile:
         try:
             with self._inbox.transaction(*batches) as database:
                 if [batch.bits for batch in batches] != written:
-                    raise _Narrowed
+                    raise _RollBack
                 database.execute(_SET_LENGTH, (end, self._key))
         except AlreadyDone:
             self._file.recover()

@@ -148,7 +148,7 @@ def _print_guarantee(plan: ReceivePlan) -> None:
 
 
 @contextmanager
-def _renewing(receiver: Receiver) -> Iterator[None]:
+def _renewing_ack_timeouts(receiver: Receiver) -> Iterator[None]:
     """Keep the receiver's unacked messages from timing out during a long write."""
 
     async def renew() -> None:
@@ -264,7 +264,7 @@ class _ReceiveRun:
                 (each.id, each.sender or ""): each.payload for batch in batches for each in batch
             }
             self.stored.clear()
-            with _renewing(receiver):
+            with _renewing_ack_timeouts(receiver):
                 self.stored.update(await in_thread(kept_files.store, payloads, self._plan.files))
         output.write(batches)
 
@@ -272,7 +272,7 @@ class _ReceiveRun:
         self, receiver: Receiver, output: Output, batch: Batch, file: Path
     ) -> None:
         """Write a payload that is in a file, which may take long."""
-        with _renewing(receiver):
+        with _renewing_ack_timeouts(receiver):
             if self._plan.raw:
                 await output.copy(batch, file)
             else:

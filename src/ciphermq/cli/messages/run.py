@@ -84,7 +84,7 @@ def running_application() -> Iterator[None]:
         # The error's message is printed afterwards. Leave out CipherMQ's frames, which would only
         # bury it.
         if frames is not None:
-            theirs = (each for each in traceback.walk_tb(frames) if _is_applications(each[0]))
+            theirs = (each for each in traceback.walk_tb(frames) if _is_application_frame(each[0]))
             lines = traceback.StackSummary.extract(theirs).format()
             sys.stderr.writelines(["Traceback (most recent call last):\n", *lines])
         raise
@@ -93,12 +93,12 @@ def running_application() -> Iterator[None]:
 def _application_frames(error: Exception) -> TracebackType | None:
     """Return the traceback starting at the application's first frame, or None if there is none."""
     frames = error.__traceback__
-    while frames and not _is_applications(frames.tb_frame):
+    while frames and not _is_application_frame(frames.tb_frame):
         frames = frames.tb_next
     return frames
 
 
-def _is_applications(frame: FrameType) -> bool:
+def _is_application_frame(frame: FrameType) -> bool:
     package = frame.f_globals.get("__name__", "").partition(".")[0]
     return package not in ("ciphermq", "uvloop") and package not in sys.stdlib_module_names
 
@@ -171,8 +171,8 @@ def run_service(
 
     # As in the Python API, an identity or URL that is passed to `Service` takes precedence over the
     # environment. Only an explicit option overrides it.
-    who = _option(access.identity, IDENTITY_VARIABLE) or service._identity or service.name
-    url = _option(access.url, URL_VARIABLE)
+    who = _explicit_option(access.identity, IDENTITY_VARIABLE) or service._identity or service.name
+    url = _explicit_option(access.url, URL_VARIABLE)
     if not isinstance(who, Identity):
         who = load_identity(access._replace(identity=str(who)))
 
@@ -187,6 +187,6 @@ def run_service(
         loop.run(main())
 
 
-def _option(value: str | None, variable: str) -> str | None:
+def _explicit_option(value: str | None, variable: str) -> str | None:
     """Return the option's value, or None if the value comes from the environment."""
     return None if value == os.environ.get(variable) else value

@@ -118,7 +118,9 @@ class SendRun:
             await self._whole(sender)
         elif self._source.regular:
             lines = InputLines(self._source)
-            await self._in_bulk(sender, chain.from_iterable(iter(lambda: self._next(lines), [])))
+            await self._send_in_bulk(
+                sender, chain.from_iterable(iter(lambda: self._next(lines), []))
+            )
         else:
             await self._stream(sender)
 
@@ -135,7 +137,7 @@ class SendRun:
         )
         self.confirmed = self.total = 1
 
-    async def _in_bulk(self, sender: Sender, payloads: Iterable[bytes]) -> None:
+    async def _send_in_bulk(self, sender: Sender, payloads: Iterable[bytes]) -> None:
         messages = self._with_metadata(payloads) if self._plan.has_metadata else payloads
         await sender.send_many(
             messages, progress=self._confirmed_so_far, delay=self._plan.delay, at=self._plan.at
@@ -172,7 +174,9 @@ class SendRun:
             self.total = position.messages
             lines = InputLines(self._source, offset=position.offset, count=position.messages)
             unsent = 0
-            while found := await self._unless_failed(self._next_of(lines, position), relay):
+            while found := await self._read_unless_relay_fails(
+                self._next_for_outbox(lines, position), relay
+            ):
                 with outbox.transaction() as database:
                     self._add(outbox, found)
                     position.advance(database, found)
@@ -180,9 +184,9 @@ class SendRun:
                 self.total = position.messages
                 unsent += sum(map(len, found))
                 if unsent > _MAX_BACKLOG:
-                    await self._drained(relay, client)
+                    await self._wait_until_confirmed(relay, client)
                     unsent = 0
-            await self._drained(relay, client)
+            await self._wait_until_confirmed(relay, client)
 
     async def _resume(self, outbox: Outbox, moves: InputMoves) -> InputPosition:
         """Move the input to where earlier runs have stopped."""
@@ -202,7 +206,7 @@ class SendRun:
                 moves.record(database, self._source)
         return position
 
-    async def _next_of(self, lines: InputLines, position: InputPosition) -> list[bytes]:
+    async def _next_for_outbox(self, lines: InputLines, position: InputPosition) -> list[bytes]:
         """Return the next messages for the Outbox, or an empty list at the end of the input."""
         if not self._plan.whole:
             found = await self._source.reading(lambda: self._next(lines))
@@ -238,7 +242,7 @@ class SendRun:
             at=plan.at,
         )
 
-    async def _unless_failed(
+    async def _read_unless_relay_fails(
         self, reading: Coroutine[Any, Any, list[bytes]], relay: Relay
     ) -> list[bytes]:
         """Wait for input, and raise the relay's error if it fails meanwhile."""
@@ -253,7 +257,7 @@ class SendRun:
             task.cancel()
             sending.cancel()
 
-    async def _drained(self, relay: Relay, client: Client) -> None:
+    async def _wait_until_confirmed(self, relay: Relay, client: Client) -> None:
         """Wait until everything is confirmed. Fail if no confirm arrives for `confirm_timeout`."""
         limit = self._plan.confirm_timeout
         try:

@@ -17,7 +17,7 @@ from ciphermq.v1.protocol.codec import encode_command
 from ciphermq.v1.protocol.machine import V1ClientMachine
 from ciphermq.v1.protocol.messages import Command, Reply
 
-_READ: Final = 65_536
+_READ_SIZE: Final = 65_536
 _ENDED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError)
 """Kinds of `ssl.SSLError` that only mean that the peer has gone."""
 
@@ -124,7 +124,7 @@ class V1ClientConnection:
     async def close(self) -> None:
         """Send what was written, then end the connection."""
         with contextlib.suppress(OSError, TimeoutError):
-            async with asyncio.timeout(_CLOSE):
+            async with asyncio.timeout(_CLOSE_TIMEOUT):
                 await self._writer.drain()
                 # Don't close the writer twice: on Python 3.11.2, the `abort` below would then fail.
                 if not self._writer.is_closing():
@@ -136,7 +136,7 @@ class V1ClientConnection:
         """Read until at least one reply has arrived. Raises the same errors as `hear`."""
         while not self._heard:
             try:
-                data = await self._reader.read(_READ)
+                data = await self._reader.read(_READ_SIZE)
             except OSError as error:
                 raise _explained(error, self._where) from error
             if not data:
@@ -150,7 +150,7 @@ class V1ClientConnection:
                 raise self._lines.fault
 
 
-_CLOSE: Final = 2.0
+_CLOSE_TIMEOUT: Final = 2.0
 """Seconds that ending a connection may take."""
 
 

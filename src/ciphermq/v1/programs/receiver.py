@@ -113,7 +113,7 @@ class V1Receiver:
         self._acks = _Acks()
         self._subscribed = False
         self._refused: set[str] = set()
-        self._latest = time.monotonic()
+        self._last_message_at = time.monotonic()
         self._stop = asyncio.Event()
         self.received = 0
         """The number of messages received in this run, not counting duplicates."""
@@ -129,7 +129,7 @@ class V1Receiver:
         `Refused` are raised only before the first subscription, because later they may be
         temporary. Raises `StoreError` if the file of messages can't be written.
         """
-        self._latest = time.monotonic()
+        self._last_message_at = time.monotonic()
         while not self._done:
             try:
                 await self._receive()
@@ -150,7 +150,7 @@ class V1Receiver:
         """Return the seconds left to wait for a new message, or None if there is no limit."""
         if self._wait is None:
             return None
-        return max(0.0, self._latest + self._wait - time.monotonic())
+        return max(0.0, self._last_message_at + self._wait - time.monotonic())
 
     async def _stopped_within(self, seconds: float) -> None:
         left = self._idle_left()
@@ -247,7 +247,7 @@ class V1Receiver:
         await self._ack_again(connection)
 
     def _idle_end(self) -> float | None:
-        return None if self._wait is None else self._latest + self._wait
+        return None if self._wait is None else self._last_message_at + self._wait
 
     async def _await_confirmations(self, connection: V1ClientConnection) -> None:
         """Wait briefly for the server to confirm the last acks.
@@ -330,7 +330,7 @@ class V1Receiver:
 
     def _save_and_show(self, messages: list[ReceivedMessage]) -> None:
         self._record.add(messages)
-        self._latest = time.monotonic()
+        self._last_message_at = time.monotonic()
         for message in messages:
             self.received += 1
             self._say(

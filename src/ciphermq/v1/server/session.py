@@ -84,25 +84,25 @@ class PendingReply:
 class ReplyQueue:
     """Sends one connection's replies in the order of their commands, whichever finishes first."""
 
-    def __init__(self, send: Callable[[Reply], None], on_fewer: Callable[[], None]) -> None:
-        """Send replies with `send`, and call `on_fewer` whenever the queue has become shorter."""
+    def __init__(self, send: Callable[[Reply], None], on_shorter: Callable[[], None]) -> None:
+        """Send replies with `send`, and call `on_shorter` whenever the queue has become shorter."""
         self._send = send
-        self._on_fewer = on_fewer
-        self._owed: deque[PendingReply] = deque()
+        self._on_shorter = on_shorter
+        self._pending: deque[PendingReply] = deque()
 
     def __len__(self) -> int:
         """The number of outstanding replies, including those that wait behind earlier ones."""
-        return len(self._owed)
+        return len(self._pending)
 
     def open(self) -> PendingReply:
         pending = PendingReply()
-        self._owed.append(pending)
+        self._pending.append(pending)
         return pending
 
     def settle(self, pending: PendingReply, *replies: Reply) -> None:
         """Set the replies to a command; they are sent after all earlier replies."""
         pending.replies = replies
-        owed = self._owed
+        owed = self._pending
         if owed[0] is not pending:
             return
         while owed and (ready := owed[0].replies) is not None:
@@ -111,11 +111,11 @@ class ReplyQueue:
                 self._send(reply)
         if owed and (first := owed[0].first) is not None and not first.done():
             first.set_result(None)
-        self._on_fewer()
+        self._on_shorter()
 
     async def wait_until_next(self, pending: PendingReply) -> None:
         """Wait until all earlier replies are sent."""
-        if self._owed[0] is not pending:
+        if self._pending[0] is not pending:
             pending.first = asyncio.get_running_loop().create_future()
             await pending.first
 
@@ -228,11 +228,11 @@ class V1Session:
                 return (FixedReply.QUEUE_DECLARED,)
             case protocol.V1DeclareExchange(exchange):
                 frame = frames.Declare(request=0, exchange={"name": exchange})
-                await self._recorded(topology.declare, frame)
+                await self._run_audited(topology.declare, frame)
                 return (FixedReply.EXCHANGE_DECLARED,)
             case protocol.V1Bind(queue, exchange, key):
                 bind = frames.Bind(request=0, exchange=exchange, queue=queue, routing_key=key)
-                await self._recorded(topology.bind, bind)
+                await self._run_audited(topology.bind, bind)
                 return (FixedReply.QUEUE_BOUND,)
             case protocol.V1PublishBatch(exchange, key, data):
                 return await self._publish_batch(exchange, key, data)
@@ -271,7 +271,7 @@ class V1Session:
 
     # --- topology and keys ------------------------------------------------------------------
 
-    async def _recorded(self, handler: RequestHandler, frame: frames.Request) -> None:
+    async def _run_audited(self, handler: RequestHandler, frame: frames.Request) -> None:
         """Run a 1.x declare or bind as the equivalent `cmq/2` request, and audit any change."""
         old = already_there(self._context, frame)
         await handler(self._context, self.client, frame)
@@ -292,7 +292,7 @@ class V1Session:
         else:
             try:
                 frame = frames.Declare(request=0, queue={"name": queue})
-                await self._recorded(topology.declare, frame)
+                await self._run_audited(topology.declare, frame)
             except PreconditionFailed:
                 if there is None:
                     raise
@@ -341,7 +341,7 @@ class V1Session:
         try:
             message = v1.parse(data)
         except BatchError as error:
-            self._return(
+            self._reject_publish(
                 pending,
                 ErrorReply(str(error), f"number {number} of the batch")
                 if number
@@ -392,9 +392,9 @@ class V1Session:
         if error.maybe_stored:
             self._fail(error)
         else:
-            self._return(pending, self._failed(error, named))
+            self._reject_publish(pending, self._failed(error, named))
 
-    def _return(self, pending: PendingReply, reply: Reply) -> None:
+    def _reject_publish(self, pending: PendingReply, reply: Reply) -> None:
         self._context.counters.add("publishes_returned")
         self._replies.settle(pending, reply)
 

@@ -89,7 +89,7 @@ class V1SkippedMessages:
         if self._discards:
             self._redeliver_next()
         elif self._timer is None and pushed > self._read:
-            self._check_in(SILENCE)
+            self._schedule_check(SILENCE)
 
     def end(self) -> None:
         """Stop checking: the connection has ended, or the receiver reads all messages."""
@@ -97,14 +97,14 @@ class V1SkippedMessages:
             self._timer.cancel()
             self._timer = None
 
-    def _check_in(self, seconds: float) -> None:
+    def _schedule_check(self, seconds: float) -> None:
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check_silence)
 
     def _check_silence(self) -> None:
         self._timer = None
         silent = asyncio.get_running_loop().time() - self._acked_at
         if silent < SILENCE:
-            self._check_in(SILENCE - silent)
+            self._schedule_check(SILENCE - silent)
         elif self._redelivered_at is not None and not self._discards:
             self._reads_all = True
         else:
@@ -119,4 +119,4 @@ class V1SkippedMessages:
             self._read = found
             self._redelivered_at = asyncio.get_running_loop().time()
             if self._timer is None:
-                self._check_in(SILENCE)
+                self._schedule_check(SILENCE)
