@@ -38,7 +38,7 @@ from ciphermq.protocol.envelope import ReceiverRef
 _log = get_logger("amqp")
 
 
-class _Known(NamedTuple):
+class _CachedRecord(NamedTuple):
     key: ReceiverKey
     record: bytes
     members: tuple[str, ...]
@@ -71,7 +71,7 @@ class Directory:
         self._source = source
         self._renewal_failing = False
         self._state_failing = False
-        self._known: dict[str, _Known] = {}
+        self._known: dict[str, _CachedRecord] = {}
         self._clock = SteadyClock()  # records also age while the machine is suspended
 
     @property
@@ -259,7 +259,7 @@ class Directory:
                 )
         return keys.keyring
 
-    def _get(self, name: str) -> _Known:
+    def _get(self, name: str) -> _CachedRecord:
         known = self._known.get(name)
         if known is None:
             return self._fetch(name)
@@ -277,10 +277,10 @@ class Directory:
             return self._accept(name, known.record, known.fetched_ms)
         return self._accept(name, record, self._clock())
 
-    def _fetch(self, name: str) -> _Known:
+    def _fetch(self, name: str) -> _CachedRecord:
         return self._accept(name, self._source.record(name), self._clock())
 
-    def _accept(self, name: str, data: bytes, fetched_ms: int) -> _Known:
+    def _accept(self, name: str, data: bytes, fetched_ms: int) -> _CachedRecord:
         """Verify a record and cache it, and warn if it expires soon."""
         self.expiry.note_record(name, data)
         try:
@@ -290,12 +290,12 @@ class Directory:
         except RevocationListStale as error:
             raise self.expiry.crl_error(error) from None
 
-    def _verify_and_cache(self, name: str, data: bytes, fetched_ms: int) -> _Known:
+    def _verify_and_cache(self, name: str, data: bytes, fetched_ms: int) -> _CachedRecord:
         identity, state = self.identity, self.state
         if ids.group_owner(name) is None:
             record = identity.accept(data, name, now_ms())
             key = ReceiverKey(name, record.key_id, record.suite, record.public_key)
-            found = _Known(key, data, (name,), None, (), fetched_ms, state)
+            found = _CachedRecord(key, data, (name,), None, (), fetched_ms, state)
         else:
             group = identity.accept_group(data, name, now_ms())
             key = ReceiverKey(name, group.key_id, group.suite, group.public_key)
@@ -308,7 +308,9 @@ class Directory:
                 own = identity.keyring.find(member.secret.key_id)
                 opened = open_keys(group, identity.name, member.secret, own)
                 keyring = Keyring(each.opener() for each in opened if fips.allows(each.suite))
-            found = _Known(key, data, group.clients, keyring, group.certificates, fetched_ms, state)
+            found = _CachedRecord(
+                key, data, group.clients, keyring, group.certificates, fetched_ms, state
+            )
         former = self._known.get(name, found)
         self._known[name] = found
         if ids.group_owner(name) and (former.key, former.members) != (key, found.members):

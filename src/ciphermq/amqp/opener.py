@@ -368,7 +368,7 @@ class AmqpOpener:
         self._check(known, plain.sent_ms)
         added = known.added + hexlify(plain.number)
         if plain.route != reported:
-            added += self._note_moved(plain.route, reported)
+            added += self._rerouted_headers(plain.route, reported)
         properties = property_list.delivered(plain.properties, outer, added)
         self.check_queue(plain.route, plain.properties)
         return OpenedEncoded(plain.content, properties, plain.route)
@@ -401,7 +401,7 @@ class AmqpOpener:
                 remedy="require unchanged routes, unless this queue is for dead letters",
             )
 
-    def _note_moved(self, route: bytes, reported: bytes) -> bytes:
+    def _rerouted_headers(self, route: bytes, reported: bytes) -> bytes:
         """Return headers that give the exchange and routing key that RabbitMQ has `reported`.
 
         This is called if they differ from `route`, which the sender sealed into the message. With

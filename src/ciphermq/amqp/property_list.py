@@ -47,10 +47,10 @@ _REPORTED: Final = re.compile(
 """RabbitMQ's own headers, which the consumer gets as RabbitMQ reports them. When an application
 republishes a message, they are also sent unencrypted, because RabbitMQ uses them to detect cycles.
 """
-_STAMPS: Final = frozenset({b"timestamp_in_ms", b"x-routed-by"})
+_INTERCEPTOR_HEADERS: Final = frozenset({b"timestamp_in_ms", b"x-routed-by"})
 """Headers that RabbitMQ can be configured to add to each message (by "message interceptors")."""
 _FILTER: Final = b"x-stream-filter-value"
-_SPECIAL: Final = re.compile(
+_MAYBE_RESERVED: Final = re.compile(
     rb"x-(death|first-|last-|deliv|acqui|strea|recei|shove)|(?i:x-ciph)|BCC"
 )
 """A quick test of whether an encoded header table may contain a reserved header.
@@ -159,7 +159,7 @@ def _steps(flags: int) -> tuple[int, ...]:
     return (*strings, _HAS_HEADERS if flags & _HEADERS else _NO_HEADERS, *rest)
 
 
-_SEEN_OUTSIDE: Final = _REPLY_TO | _EXPIRATION | _USER_ID
+_NEEDS_FULL_SPLIT: Final = _REPLY_TO | _EXPIRATION | _USER_ID
 """The properties that rule out the fast paths, because RabbitMQ may check or change them.
 
 A property list with one of them must be split into all its values.
@@ -173,7 +173,7 @@ def _names(headers: frozenset[bytes]) -> re.Pattern[bytes]:
     """Return a pattern that matches an encoded table if it may contain one of these headers, or a
     reserved header.
     """
-    return re.compile(b"|".join([*map(re.escape, sorted(headers)), _SPECIAL.pattern]))
+    return re.compile(b"|".join([*map(re.escape, sorted(headers)), _MAYBE_RESERVED.pattern]))
 
 
 _PLAIN: Final = {_CONTENT_TYPE: bytes([len(CONTENT_TYPE)]) + CONTENT_TYPE.encode()}
@@ -200,7 +200,7 @@ def _outside(encoded: bytes, open_headers: frozenset[bytes]) -> bytes:
     start, end = _layout(encoded)
     check_table(encoded[start + 4 : end])
     flags = encoded[0] << 8 | encoded[1]
-    if not flags & _SEEN_OUTSIDE and not _names(open_headers).search(encoded, start, end):
+    if not flags & _NEEDS_FULL_SPLIT and not _names(open_headers).search(encoded, start, end):
         return _ORDINARY[flags & _BYTES] + encoded[end : end + (flags & _BYTES).bit_count()]
     inner = split(encoded)
     values = dict(_PLAIN)
@@ -246,7 +246,7 @@ def _reports_nothing(outer: bytes) -> bool:
         return False
 
 
-def _in_parts(sealed: bytes) -> tuple[bytes, bytes, bytes] | None:
+def _split_around_headers(sealed: bytes) -> tuple[bytes, bytes, bytes] | None:
     """Split a sealed property list into three parts: before, within and after its header table.
 
     This is the fast path of `delivered`. Return None if it doesn't apply, because the list has a
@@ -254,14 +254,14 @@ def _in_parts(sealed: bytes) -> tuple[bytes, bytes, bytes] | None:
     """
     start, end = _layout(sealed)
     flags = sealed[0] << 8 | sealed[1]
-    if flags & _SEEN_OUTSIDE or _SPECIAL.search(sealed, start, end):
+    if flags & _NEEDS_FULL_SPLIT or _MAYBE_RESERVED.search(sealed, start, end):
         return None
     table = sealed[start + 4 : end]
     check_table(table)
     return (flags | _HEADERS).to_bytes(2, "big") + sealed[2:start], table, sealed[end:]
 
 
-_small_in_parts: Final = lru_cache(1024)(_in_parts)
+_cached_split_around_headers: Final = lru_cache(1024)(_split_around_headers)
 
 
 def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
@@ -272,7 +272,11 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
     malformed list, which might crash a client library.
     """
     try:
-        parts = _small_in_parts(sealed) if len(sealed) <= _SMALL else _in_parts(sealed)
+        parts = (
+            _cached_split_around_headers(sealed)
+            if len(sealed) <= _SMALL
+            else _split_around_headers(sealed)
+        )
         if parts is not None and _reports_nothing(outer):
             before, table, after = parts
             size = (len(table) + len(added)).to_bytes(4, "big")
@@ -281,7 +285,7 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
         table = values.get(_HEADERS, b"\0\0\0\0")[4:]
         if table:
             check_table(table)
-        if _SPECIAL.search(table):
+        if _MAYBE_RESERVED.search(table):
             table = b"".join(
                 _encoded(field)
                 for field in _fields(table)
@@ -323,15 +327,19 @@ def _reported(outer: bytes, sealed: bytes) -> tuple[bytes, list[str]]:
     """Select the headers that RabbitMQ has set in the unencrypted table `outer`, for the consumer.
 
     Return the selected headers in encoded form. Also return the names of those among them that are
-    in `_STAMPS`. A header is left out if the publisher's `sealed` table has one of the same name.
-    Raises `ValueError`.
+    in `_INTERCEPTOR_HEADERS`. A header is left out if the publisher's `sealed` table has one of the
+    same name. Raises `ValueError`.
     """
     check_table(outer)
-    found = {f.name: f for f in _fields(outer) if f.name in _STAMPS or _REPORTED.fullmatch(f.name)}
+    found = {
+        f.name: f
+        for f in _fields(outer)
+        if f.name in _INTERCEPTOR_HEADERS or _REPORTED.fullmatch(f.name)
+    }
     if any(name in sealed for name in found):
         for field in _fields(sealed):
             found.pop(field.name, None)
-    stamps = sorted(name.decode() for name in _STAMPS.intersection(found))
+    stamps = sorted(name.decode() for name in _INTERCEPTOR_HEADERS.intersection(found))
     return b"".join(map(_encoded, found.values())), stamps
 
 

@@ -265,7 +265,7 @@ def load(path: Path, *, missing_ok: bool = False) -> Configuration:
     """Read a file. Raises `ConfigError` if it can't be read, or is invalid."""
     try:
         with path.open("rb") as file:
-            _trust(os.fstat(file.fileno()))
+            _check_permissions(os.fstat(file.fileno()))
             return loads(textfile.decode(textfile.read_config(file)))
     except FileNotFoundError:
         if missing_ok:
@@ -279,7 +279,7 @@ def load(path: Path, *, missing_ok: bool = False) -> Configuration:
         raise ConfigError(f"{path}: {error}") from None
 
 
-def _trust(status: os.stat_result) -> None:
+def _check_permissions(status: os.stat_result) -> None:
     """Raise `ConfigError` if other users can write the configuration file.
 
     The file decides to which brokers the clients' passwords are sent. It is usually beside the

@@ -49,7 +49,7 @@ _COUNTER: Final = struct.Struct("=Q")
 CRC: Final = 4
 """The size of a checksum."""
 HEADER: Final = 4096
-_LIVE: Final = 128
+_COUNTERS_AT: Final = 128
 """The offset of the counters in the header."""
 _NOTE: Final = 256
 _MAX_NOTE: Final = HEADER - _NOTE - 2 * CRC
@@ -109,7 +109,7 @@ class MappedFile:
         )
         self._fd = fd
         self._view = memoryview(self.map)
-        self.counters = self._view[_LIVE:_NOTE].cast("Q")
+        self.counters = self._view[_COUNTERS_AT:_NOTE].cast("Q")
         self.tags = self._view[HEADER : shape.records_at].cast("I")
 
     # --- making and opening -------------------------------------------------------------------
@@ -120,7 +120,7 @@ class MappedFile:
 
         Raises `OSError` on a full disk.
         """
-        new = _new(path)
+        new = _temporary_path(path)
         new.unlink(missing_ok=True)
         fd = os.open(new, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         try:
@@ -143,23 +143,23 @@ class MappedFile:
         try:
             former = os.open(self.path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
         except OSError:
-            _new(self.path).rename(self.path)
+            _temporary_path(self.path).rename(self.path)
             return
         try:
-            _new(self.path).rename(self.path)
+            _temporary_path(self.path).rename(self.path)
             # Set `REPLACED` in the old file, so that its readers open the new one. A file with
             # another hard link, such as a backup, must stay as it is. The old file's header is not
             # validated first, because even a table with a damaged header can have readers.
             status = os.fstat(former)
             if status.st_nlink == 0 and status.st_size >= HEADER:
-                os.pwrite(former, _COUNTER.pack(1), _LIVE + REPLACED * _COUNTER.size)
+                os.pwrite(former, _COUNTER.pack(1), _COUNTERS_AT + REPLACED * _COUNTER.size)
         finally:
             os.close(former)
 
     def discard(self) -> None:
         """Delete a new table that was not published."""
         self.close()
-        _new(self.path).unlink()
+        _temporary_path(self.path).unlink()
 
     @classmethod
     def open(cls, path: Path, *, write: bool) -> MappedFile:
@@ -227,7 +227,7 @@ class MappedFile:
         return crc32(self._view[: HEADER - CRC])
 
 
-def _new(path: Path) -> Path:
+def _temporary_path(path: Path) -> Path:
     return path.with_name(path.name + ".new")
 
 

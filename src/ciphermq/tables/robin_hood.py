@@ -45,7 +45,7 @@ _WINDOW: Final = 32
 
 In a table that is 95 % full, a record is about ten slots from the slot that its hash selects.
 """
-_NONE_BEHIND: Final = 1 << 64
+_ABOVE_ALL_TAGS: Final = 1 << 64
 """A number above every 32-bit hash value, which `remove` substitutes for an empty slot's hash.
 
 That makes the search for records to shift back stop at the empty slot.
@@ -98,7 +98,7 @@ class RobinHood(Layout):
             least = range(end * self._width, (end + _WINDOW) * self._width, self._width)
             if 0 in some:
                 some = some[: some.index(0) + 1]
-                some[-1] = _NONE_BEHIND
+                some[-1] = _ABOVE_ALL_TAGS
             stop = next(compress(count(), map(ge, some, least)), _WINDOW)
             end += stop
             if stop < _WINDOW:

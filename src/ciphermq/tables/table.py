@@ -47,7 +47,7 @@ _KINDS: Final = list(LAYOUTS)
 
 _SECRET_SIZE: Final = 16
 
-_COPIED: Final = 4096
+_COPY_BATCH: Final = 4096
 """How many records are copied in one step when a table grows."""
 _SPINS: Final = 100
 """How many times a reader retries without a pause while the writer is changing the table.
@@ -345,7 +345,7 @@ class HashTable(_Table):
             TableFull: The records don't fit. The table stays as it was.
             OSError: The disk has no space for the new file.
         """
-        self._check_whole()
+        self._check_not_interrupted()
         former = self._file
         sizes = type(self._layout).sizes(slots or 2 * self.slots)
         shape = former.shape._replace(slots=sizes[0], tail=sizes[1])
@@ -353,7 +353,7 @@ class HashTable(_Table):
         layout = type(self._layout)(larger)
         records = map(self._layout.read, self._layout.used())
         try:
-            while some := list(islice(records, _COPIED)):
+            while some := list(islice(records, _COPY_BATCH)):
                 keys = [record[: shape.key_size] for record in some]
                 for digest, record in zip(self._hash.many(keys), some, strict=True):
                     layout.insert(digest, record)
@@ -378,10 +378,10 @@ class HashTable(_Table):
         Raises:
             UsageError: The note doesn't fit the header.
         """
-        self._check_whole()
+        self._check_not_interrupted()
         self._file.checkpoint(note)
 
-    def _check_whole(self) -> None:
+    def _check_not_interrupted(self) -> None:
         if isinstance(self._layout, HalfChanged):
             self._layout.refuse()
 

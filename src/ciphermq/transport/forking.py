@@ -22,13 +22,13 @@ AFTER_FORK: Final = (
 )
 
 
-class _Abandoned(Protocol):
+class _Abandonable(Protocol):
     def abandon(self) -> None:
         """Mark this socket as unusable in a forked child, without affecting the parent's copy."""
 
 
 _sockets: WeakSet[socket.socket] = WeakSet()
-_left_to_parent: WeakSet[_Abandoned] = WeakSet()
+_left_to_parent: WeakSet[_Abandonable] = WeakSet()
 
 
 def forked(process: int, what: str = "client") -> str:
@@ -41,7 +41,7 @@ def keep_from_children(sock: socket.socket) -> None:
     _sockets.add(sock)
 
 
-def leave_to_parent(sock: _Abandoned) -> None:
+def leave_to_parent(sock: _Abandonable) -> None:
     """Call `sock.abandon` in every child forked from now on."""
     _left_to_parent.add(sock)
 

@@ -71,7 +71,7 @@ class SharedTable:
             number: directory / f"{kind}-{number}" for number in range(workers) if number != worker
         }
         self._readers: dict[int, TableReader] = {}
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
 
     def put(self, name: bytes, value: bytes) -> None:
         """Publish a backend's entry to the other workers."""
@@ -90,8 +90,8 @@ class SharedTable:
 
     def others(self, now: float) -> Mapping[int, TableReader]:
         """Return the tables of the other live workers, by worker index."""
-        if now - self._looked_at >= PROXY_SHARED_AGE:
-            self._looked_at = now
+        if now - self._checked_at >= PROXY_SHARED_AGE:
+            self._checked_at = now
             for number, path in self._others.items():
                 reader = self._readers.get(number)
                 if reader is None or not _has_writer(reader):

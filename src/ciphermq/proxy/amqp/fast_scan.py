@@ -37,7 +37,7 @@ _REPEATS: Final = 8
 """A pattern of frame sizes is used only if the data is long enough for this many repetitions."""
 _MOST_REPEATS: Final = 8192
 _FILL: Final = [bytes([value]) * _MOST_REPEATS for value in range(256)]
-_KNOWN_MOST: Final = 4096
+_MAX_CACHED: Final = 4096
 """Maximum entries in a cache of frame lengths. A full cache is cleared."""
 
 
@@ -246,7 +246,7 @@ def _body(number: int, limit: int) -> int:
     size = number & 0xFFFF_FFFF
     if number >> 48 != END << 8 | BODY or size > limit:
         return 0
-    if len(_BODIES) >= _KNOWN_MOST:
+    if len(_BODIES) >= _MAX_CACHED:
         _BODIES.clear()
     _BODIES[number] = length = size + 8
     return length
@@ -283,7 +283,7 @@ def _length(key: bytes, limit: int) -> int:
     length = int.from_bytes(key[4:8], "big") + 8
     if length - 8 > limit or (key[1] == METHOD and key[2:4] == b"\0\0"):
         return 0
-    if len(_LENGTHS) >= _KNOWN_MOST:
+    if len(_LENGTHS) >= _MAX_CACHED:
         _LENGTHS.clear()
     _LENGTHS[key] = length
     return length

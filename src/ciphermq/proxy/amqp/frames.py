@@ -258,7 +258,7 @@ class Scanner:
             return
         if at:
             if data[at - 1] != END:
-                raise self._at(-1, _wrong_end(data[at - 1]))
+                raise self._fault_at(-1, _wrong_end(data[at - 1]))
             self.frames += 1
             self._need = self._rest = 0
         elif self._head:
@@ -286,25 +286,25 @@ class Scanner:
                 end = at + length + 8
                 if kind != BODY and kind != HEADER:
                     if kind != METHOD and kind != HEARTBEAT:
-                        raise self._at(at, _no_frame(kind))
+                        raise self._fault_at(at, _no_frame(kind))
                     if not channel and kind == METHOD:
                         if size - at < 11 and end > size:
                             break
                         self.closing = _CLOSING.get(bytes(data[at + 7 : at + 11]), self.closing)
                 if length > limit and (kind != HEADER or length > self._header_limit):
-                    raise self._at(at, _too_large(length, limit))
+                    raise self._fault_at(at, _too_large(length, limit))
                 if end > size:
                     self._need, self._rest = end - size, size - at
                     return
                 if data[end - 1] != END:
-                    raise self._at(at, _wrong_end(data[end - 1]))
+                    raise self._fault_at(at, _wrong_end(data[end - 1]))
                 at = end
                 frames += 1
         finally:
             self.frames += frames
         if at < size:
             if data[at] not in TYPES:
-                raise self._at(at, _no_frame(data[at]))
+                raise self._fault_at(at, _no_frame(data[at]))
             self._head = bytes(data[at:size])
 
     def _join(self, data: bytearray | bytes, size: int) -> int:
@@ -319,7 +319,7 @@ class Scanner:
             kind, channel = head[0], head[1:3] != b"\0\0"
             length = int.from_bytes(head[3:7], "big")
             if length > (self._header_limit if kind == HEADER else self._limit):
-                raise self._at(-1, _too_large(length, self._limit))
+                raise self._fault_at(-1, _too_large(length, self._limit))
             if len(head) >= min(length + 8, 11):
                 self._head = b""
                 if kind == METHOD and not channel:
@@ -328,14 +328,14 @@ class Scanner:
                 if end > size:
                     self._need, self._rest = end - size, had + size
                 elif data[end - 1] != END:
-                    raise self._at(-1, _wrong_end(data[end - 1]))
+                    raise self._fault_at(-1, _wrong_end(data[end - 1]))
                 else:
                     self.frames += 1
                 return end
         self._head = head
         return size + 1
 
-    def _at(self, place: int, fault: AmqpFault) -> AmqpFault:
+    def _fault_at(self, place: int, fault: AmqpFault) -> AmqpFault:
         self.good = place
         return fault
 

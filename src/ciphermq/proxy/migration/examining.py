@@ -35,7 +35,7 @@ _CONNECTIONS_PER_QUEUE = 3
 One consumes, one publishes or makes room in a full queue, and one counts messages.
 """
 _LATE = 8.0
-_LOOK_AGAIN = 0.5
+_POLL_INTERVAL = 0.5
 _SMALL = 1 << 20
 """Every broker accepts a message of this size, whatever its settings."""
 
@@ -85,7 +85,7 @@ async def _with_sizes(
         listed = [each for each in await source.api.queues(vhost) if counts.get(each["name"])]
         if all(_size(each) is not None for each in listed) or time.monotonic() > deadline:
             return listed
-        await asyncio.sleep(_LOOK_AGAIN)
+        await asyncio.sleep(_POLL_INTERVAL)
 
 
 def _size(queue: Json) -> int | None:

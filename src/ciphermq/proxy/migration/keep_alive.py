@@ -35,7 +35,7 @@ from ciphermq.proxy.migration.idle_receiver import IdleReceiver
 from ciphermq.proxy.migration.message import MovedMessage, empty
 
 _NOT_FOUND: Final = 404
-_LOOK_AGAIN: Final = 0.1
+_POLL_INTERVAL: Final = 0.1
 
 
 @dataclass
@@ -156,7 +156,7 @@ class KeepAliveConsumers:
                             ready, consumers = await link.messages(queue)
                             if consumers > 1 or not ready:
                                 break
-                            await asyncio.sleep(_LOOK_AGAIN)
+                            await asyncio.sleep(_POLL_INTERVAL)
                 finally:
                     await link.close()
 
@@ -192,7 +192,7 @@ async def _until_consumers(link: AmqpClient, queue: str, most: int) -> None:
             _, consumers = await link.messages(queue)
             if consumers <= most:
                 return
-            await asyncio.sleep(_LOOK_AGAIN)
+            await asyncio.sleep(_POLL_INTERVAL)
 
 
 async def _start_consumer(consumer: _Consumer, queue: str, *, own: bool) -> None:

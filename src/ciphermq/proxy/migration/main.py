@@ -342,7 +342,7 @@ class _Command:
         self._say_where(mover.record, moved, seconds, mover.left)
         if mover.left:
             self.code = LEFT
-            _name_left(mover)
+            _print_refused(mover)
 
     def _say_where(
         self,
@@ -362,7 +362,7 @@ class _Command:
             print(f"Vhost {record.vhost!r} is at {side}{how} ({seconds} s)")
 
 
-def _name_left(mover: Mover) -> None:
+def _print_refused(mover: Mover) -> None:
     for broker, queues in mover.left.items():
         for queue, count in queues.items():
             print(f"{count:,} messages of queue {queue!r} are still at {broker}", file=sys.stderr)

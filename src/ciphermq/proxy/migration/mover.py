@@ -88,7 +88,7 @@ class Mover:
         self._options = options
         self._progress = progress
         self._held = False
-        self._guards = {broker: KeepAliveConsumers() for broker in brokers}
+        self._keep_alives = {broker: KeepAliveConsumers() for broker in brokers}
         self._renewals = {broker: QueueRenewal(broker, record.vhost) for broker in brokers}
         self._expiring: dict[str, float] = {}
         """The queues that expire when unused, with their expiry times in seconds."""
@@ -96,7 +96,7 @@ class Mover:
         """Whether the user interrupted the final steps, which are completed regardless."""
         self._expiry_at_risk = False
         """Whether an interrupted move could not save the messages of queues that will expire."""
-        self._keep_file: bool | None = None
+        self._config_file_was_current: bool | None = None
         self._target_gone = False
         self.left: dict[str, dict[str, int]] = {}
         """The numbers of messages that were refused and not moved, by broker and by queue.
@@ -135,7 +135,7 @@ class Mover:
                 await asyncio.shield(self._save_vanishing_queues())
                 raise MoveStopped(self._advice(why)) from error
             await asyncio.shield(self._unpause())
-            await self._guards[self._source].wait_for_others(self._source, self.vhost)
+            await self._keep_alives[self._source].wait_for_others(self._source, self.vhost)
             await self._wait_for_consumers(self._source)
             raise MoveRefused(
                 f"Vhost {self.vhost!r} was not moved, and its clients continue at "
@@ -151,7 +151,7 @@ class Mover:
             await self._stop_keep_alives()
 
     async def _stop_keep_alives(self) -> None:
-        for broker, guard in self._guards.items():
+        for broker, guard in self._keep_alives.items():
             await guard.close()
             await self._renewals[broker].close()
 
@@ -182,7 +182,7 @@ class Mover:
                 self._expiry_at_risk = True
 
     async def _set_vanishing_aside(self, broker: MoveEnd, place: str) -> None:
-        guard = self._guards[broker]
+        guard = self._keep_alives[broker]
         names = [
             each["name"]
             for each in await broker.api.queues(self.vhost)
@@ -248,7 +248,7 @@ class Mover:
             moved = await self._move_contents()
             self._interrupted = await _run_to_completion(self._remap())
         else:
-            self._keep_file = await self._proxy.file_is_current()
+            self._config_file_was_current = await self._proxy.file_is_current()
         await self._finish("done")
         return moved
 
@@ -261,14 +261,14 @@ class Mover:
     async def _back(self) -> int:
         if self.record.step == "draining":
             await self._watch(self._source)
-            await self._hold()
+            await self._pause_and_disconnect()
             await self._recreate_expired()
             await self._set_rest_aside()
         return await self._return()
 
     async def _back_alone(self) -> int:
         self._target_gone = True
-        await self._hold()
+        await self._pause_and_disconnect()
         await self._recreate_expired()
         before = await count_temporary(self._source, ASIDE, self.vhost)
         if before and self.record.step == "draining":
@@ -277,7 +277,7 @@ class Mover:
             # all of them back in order.
             here = await self._source.counts(self.vhost, list(before))
             rest = {name: count for name, count in here.items() if count}
-            guard = self._guards[self._source]
+            guard = self._keep_alives[self._source]
             await set_aside(self.vhost, self._source, rest, self._progress, guard)
         moved = await take_back(self.vhost, self._source, self._source, self._progress)
         moved += await take_left(self.vhost, self._source, self._source, self._progress)
@@ -295,7 +295,7 @@ class Mover:
         moved = 0
         for broker in (self._source, self._target):
             moved += await take_left(self.vhost, broker, home, self._progress, live=True)
-        await self._look_for_left()
+        await self._count_refused()
         await self._tidy()
         self._records.write(self.record)
         return moved
@@ -303,7 +303,7 @@ class Mover:
     async def _move_contents(self) -> int:
         """Pause the vhost, and move its definitions and messages. Return the number of messages."""
         if self.record.step != "prepared":
-            await self._hold()
+            await self._pause_and_disconnect()
             await self._recreate_expired()
         self._progress.step(f"Copy definitions to {self.record.target}")
         await self._copy()
@@ -319,7 +319,7 @@ class Mover:
                 f"{', '.join(lost)}: such a queue ends with its consumer, which is exclusive; use "
                 "--leave-behind to move the vhost without its messages"
             )
-        await self._hold()
+        await self._pause_and_disconnect()
         await self._copy()
         if self.record.step == "prepared" and not self._options.leave_behind:
             await self._check_capacity()
@@ -333,7 +333,7 @@ class Mover:
         # If this move reverses an earlier one, our target may still hold messages that were refused
         # during that move. Put them back into their queues.
         moved += await take_left(self.vhost, self._target, self._target, self._progress)
-        self._check_kept()
+        self._check_none_expired()
         return moved
 
     # --- queues that expire when unused ----------------------------------------------------------
@@ -357,7 +357,7 @@ class Mover:
             quorum = [name for name, each in expiring.items() if each["type"] == "quorum"]
             renewed = {name: self._expiring[name] for name in expiring if name not in quorum}
             await self._renewals[broker].watch(renewed)
-            await self._guards[broker].watch_expiring(broker, self.vhost, quorum)
+            await self._keep_alives[broker].watch_expiring(broker, self.vhost, quorum)
 
     async def _recreate_expired(self) -> None:
         """Recreate the queues that have expired since the last attempt, and restore their
@@ -373,7 +373,7 @@ class Mover:
         if not self._target_gone:
             await take_back(self.vhost, self._target, self._target, self._progress, KEPT)
 
-    def _check_kept(self) -> None:
+    def _check_none_expired(self) -> None:
         """Raise `MoveError` if a queue has expired although the move was keeping it alive.
 
         That can happen if this process stalls.
@@ -387,7 +387,7 @@ class Mover:
 
     async def _consumed(self) -> set[str]:
         """Return the expiring queues that have a consumer and would expire soon without it."""
-        guard = self._guards[self._source]
+        guard = self._keep_alives[self._source]
         soon = {
             name: int(guard.has_consumer(name))
             for name, seconds in self._expiring.items()
@@ -398,7 +398,7 @@ class Mover:
     async def _wait_for_consumers(self, broker: MoveEnd) -> None:
         """Wait until the expiring queues that had consumers have them again, or until the
         timeout."""
-        guard = self._guards[broker]
+        guard = self._keep_alives[broker]
         queues = {name: int(guard.has_consumer(name)) for name in self.record.consumed}
         with contextlib.suppress(CipherMQError, TimeoutError):
             async with asyncio.timeout(limits.MOVE_CLOSE_TIMEOUT):
@@ -421,7 +421,7 @@ class Mover:
             raise MoveError("; ".join(texts))
 
     async def _return(self) -> int:
-        await self._hold()
+        await self._pause_and_disconnect()
         await self._recreate_expired()
         self._note("returning")
         await restore_queues(self.vhost, self._target, self._source)
@@ -430,7 +430,7 @@ class Mover:
         moved = await self._drain(self._target, self._source)
         moved += await take_back(self.vhost, self._source, self._source, self._progress)
         moved += await take_left(self.vhost, self._source, self._source, self._progress)
-        self._check_kept()
+        self._check_none_expired()
         await self._finish("undone")
         return moved
 
@@ -449,7 +449,7 @@ class Mover:
         }
         if rest:
             self._progress.step(f"Set aside what {self._source} still has")
-            guard = self._guards[self._source]
+            guard = self._keep_alives[self._source]
             await set_aside(self.vhost, self._source, rest, self._progress, guard)
 
     async def _copy(self) -> None:
@@ -481,12 +481,12 @@ class Mover:
         """Add keep-alive consumers to auto-delete queues; return the queues that refuse one."""
         listed = await broker.api.queues(self.vhost)
         names = [each["name"] for each in listed if each["auto_delete"] and is_movable(each)]
-        return await self._guards[broker].watch(broker, self.vhost, names)
+        return await self._keep_alives[broker].watch(broker, self.vhost, names)
 
     async def _drain(self, source: MoveEnd, target: MoveEnd) -> int:
         self._progress.step(f"Move messages from {source} to {target}")
         behind = self.record.changes.behind
-        guard = self._guards[source]
+        guard = self._keep_alives[source]
         return await drain_vhost(self.vhost, source, target, self._progress, guard, behind)
 
     async def _finish(self, step: Literal["done", "undone"]) -> None:
@@ -500,10 +500,10 @@ class Mover:
 
     async def _open(self, step: Literal["done", "undone"]) -> None:
         """Unpause the vhost, so that clients continue on the side that now holds the messages."""
-        await self._look_for_left()
+        await self._count_refused()
         self._progress.step("Unpause")
         await self._unpause()
-        if self._keep_file is False:
+        if self._config_file_was_current is False:
             self._progress.step(
                 "The proxy's configuration file differs from what runs (CONFIG DIFF shows how): "
                 "CONFIG SAVE, or a restart sends clients to where they were"
@@ -518,7 +518,7 @@ class Mover:
         await self._tidy()
         self._records.write(self.record)
 
-    async def _look_for_left(self) -> None:
+    async def _count_refused(self) -> None:
         brokers = [self._source] if self._target_gone else [self._source, self._target]
         found = {str(broker): await count_temporary(broker, LEFT, self.vhost) for broker in brokers}
         self.left = {broker: counts for broker, counts in found.items() if counts}
@@ -542,11 +542,11 @@ class Mover:
 
     # --- clients --------------------------------------------------------------------------------
 
-    async def _hold(self) -> None:
+    async def _pause_and_disconnect(self) -> None:
         """Pause the vhost, disconnect its clients, and wait until the source has noticed that."""
         if not self._held:
             self._progress.step(f"Pause vhost {self.vhost!r}")
-            self._keep_file = await self._proxy.file_is_current()
+            self._config_file_was_current = await self._proxy.file_is_current()
         self._held = self.record.held = True
         self._records.write(self.record)
         await self._proxy.pause(self.vhost)
@@ -564,7 +564,7 @@ class Mover:
         """Save the proxy's configuration if its file was up to date before the move. If the proxy
         restarts, it must remember the pause and the vhost's new target.
         """
-        if self._keep_file:
+        if self._config_file_was_current:
             await self._proxy.save()
 
     async def _end_sessions(self) -> None:

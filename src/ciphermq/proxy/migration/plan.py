@@ -158,7 +158,7 @@ async def make_plan(
         problems=[f"{each}; delete it at the target" for each in difference.conflicts],
     )
     if copied and target.is_from(4, 0):
-        plan.notes.append(_of_mirrors(copied, options))
+        plan.notes.append(_mirrored_note(copied, options))
     if target.is_from(4, 0) and not source.is_from(4, 0):
         plan.notes.append("how often a message was dead-lettered (x-death) is counted from 0")
     await _check_source(plan, source, options, proxied)
@@ -211,7 +211,7 @@ def _fate(queue: Json, counts: dict[str, int]) -> PlannedQueue:
     )
 
 
-def _of_mirrors(names: list[str], options: MoveOptions) -> str:
+def _mirrored_note(names: list[str], options: MoveOptions) -> str:
     if options.mirrored_to_quorum:
         return (
             f"{_named(names)}: mirrored, and a quorum queue at the target; applications that "

@@ -55,7 +55,7 @@ from ciphermq.proxy.migration.moved_queue import (
 )
 
 _SETTLE: Final = 0.02
-_LOOK_AGAIN: Final = 0.2
+_POLL_INTERVAL: Final = 0.2
 _STUCK: Final = 1.0
 """Seconds without a publisher confirm after which a stopping move gives up on a blocked target."""
 _NO_QUEUE: Final = b"ciphermq.move."
@@ -63,7 +63,7 @@ _NO_QUEUE: Final = b"ciphermq.move."
 _LARGE: Final = 1 << 20
 """Messages above this size are sent alone, because a broker may be configured to refuse them."""
 _TOO_LARGE: Final = 406
-_FEW: Final = 5
+_REDELIVERY_PREFETCH: Final = 5
 """The prefetch count for messages that have already been redelivered.
 
 It is small because a crash requeues all prefetched messages, and a quorum queue drops a message
@@ -93,7 +93,7 @@ class QueueDrain:
         self._source = source
         self._max_wait = max_wait
         self._impersonator = impersonator
-        self._help = help
+        self._helpers = help
         self._open_left = help.leave if help is not None else None
         self._published = 0
         self._waiting: deque[MovedMessage] = deque()
@@ -176,8 +176,8 @@ class QueueDrain:
             await make_exchange(self._target, name)
         await self._until_target_accepts()
         async with self._capacity_for(progress.before + ready):
-            if queue.guards and self._help is not None:
-                await self._help.release(name, self._source)
+            if queue.guards and self._helpers is not None:
+                await self._helpers.release(name, self._source)
                 self._source.on_message = self._on_message
             await self._take_all(queue)
         # It is now safe to go on, because the source has read the last acknowledgement: cancelling
@@ -197,7 +197,7 @@ class QueueDrain:
         # If the target refuses a message for the second time, the message stays unacknowledged at
         # the source. Such messages could use up the prefetch count, so a retry has no limit (0).
         most = 0 if queue.left else limits.MOVE_PREFETCH
-        await self._consume(queue, _FEW if queue.counts_returns else most)
+        await self._consume(queue, _REDELIVERY_PREFETCH if queue.counts_returns else most)
         if queue.counts_returns and not queue.strict:
             await self._until_empty(queue.name, or_fresh=True)
             await self._cancel()
@@ -240,12 +240,12 @@ class QueueDrain:
         cramped = queue.capacity_bytes is not None or (
             queue.capacity is not None and count > queue.capacity
         )
-        if self._help is None or not cramped:
+        if self._helpers is None or not cramped:
             yield
             return
-        holder, before = await self._help.holder(), self._progress.before
+        holder, before = await self._helpers.holder(), self._progress.before
         async with free_capacity(
-            holder, queue, before, lambda: not self._unconfirmed, self._send_on
+            holder, queue, before, lambda: not self._unconfirmed, self._publish_waiting
         ) as capacity:
             self._capacity = capacity
             try:
@@ -258,14 +258,14 @@ class QueueDrain:
         enough, because some queue types update their counts late. With `or_fresh`, also stop at the
         first message that is not a redelivery.
         """
-        empty_looks = 0
-        while empty_looks < 2 and self._failure is None and not (or_fresh and self._fresh):
+        empty_checks = 0
+        while empty_checks < 2 and self._failure is None and not (or_fresh and self._fresh):
             self._moved.clear()
             ready = await self._ready(name)
             busy = bool(ready or self._unconfirmed or self._waiting)
-            empty_looks = 0 if busy else empty_looks + 1
+            empty_checks = 0 if busy else empty_checks + 1
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._moved.wait(), _LOOK_AGAIN if busy else _SETTLE)
+                await asyncio.wait_for(self._moved.wait(), _POLL_INTERVAL if busy else _SETTLE)
         if self._failure is not None:
             raise self._failure
 
@@ -303,7 +303,7 @@ class QueueDrain:
 
     async def _leave(self) -> None:
         """Leave the refused messages at the source, and continue with the following messages."""
-        if self._help is None or self._open_left is None:
+        if self._helpers is None or self._open_left is None:
             # Without a place at the source for refused messages, the refusal has already ended the
             # move of this queue.
             return
@@ -321,10 +321,10 @@ class QueueDrain:
         self._refused.clear()
         if self._oversized:
             self._published = 0
-            self._set_target(await self._help.holder())
+            self._set_target(await self._helpers.holder())
             await self._target.call(spec.Confirm.Select(), spec.Confirm.SelectOk)
         self._alone = self._oversized = False
-        self._send_on()
+        self._publish_waiting()
         self._source.resume()
 
     # --- stopping early -------------------------------------------------------------------------
@@ -338,16 +338,16 @@ class QueueDrain:
         self._source.pause()
         await self._settle()
         in_progress = any(message.tag for _, message in self._unconfirmed)
-        if in_progress and self._help is not None and self._target.failure is None:
+        if in_progress and self._helpers is not None and self._target.failure is None:
             with contextlib.suppress(CipherMQError):
-                await self._help.cut(self._target)
+                await self._helpers.cut(self._target)
         self._after_confirms()
         for number, message in self._unconfirmed:
             if number in self._confirmed and message.tag:
                 self._source.acknowledge(message.tag, multiple=False)
-        if self._queue.counts_returns and self._consumer and self._help is not None:
+        if self._queue.counts_returns and self._consumer and self._helpers is not None:
             with contextlib.suppress(CipherMQError, TimeoutError):
-                await self._set_aside(self._help)
+                await self._set_aside(self._helpers)
         if self._question is not None:
             self._question.cancel()
 
@@ -364,7 +364,7 @@ class QueueDrain:
             self._moved.clear()
             before = len(self._confirmed) + self._progress.moved
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._moved.wait(), _LOOK_AGAIN)
+                await asyncio.wait_for(self._moved.wait(), _POLL_INTERVAL)
             if before != len(self._confirmed) + self._progress.moved:
                 moved = loop.time()
             elif self._target.blocked is not None and loop.time() > moved + _STUCK:
@@ -392,7 +392,7 @@ class QueueDrain:
                 self._set_target(link)
                 self._settling = False
                 self._source.resume()
-                self._send_on()
+                self._publish_waiting()
                 if self._question is not None:
                     await self._question
                 cancel = spec.Basic.Cancel(consumer_tag=self._consumer)
@@ -414,11 +414,11 @@ class QueueDrain:
             message = message.unwrapped()
         self._in_flight += len(message.frames)
         self._waiting.append(message)
-        self._send_on()
+        self._publish_waiting()
         if self._in_flight > MOVE_IN_FLIGHT:
             self._source.pause()
 
-    def _send_on(self) -> None:
+    def _publish_waiting(self) -> None:
         """Publish waiting messages as far as the limits allow."""
         while self._waiting and not (
             self._alone or self._settling or self._refused or self._failure is not None
@@ -519,7 +519,7 @@ class QueueDrain:
         if last:
             if not self._queue.left:
                 self._source.acknowledge(last)
-            self._send_on()
+            self._publish_waiting()
             if self._in_flight <= MOVE_IN_FLIGHT // 2 and not self._settling:
                 self._source.resume()
 

@@ -108,7 +108,10 @@ async def drain_vhost(
         full.sort(key=lambda queue: (not queue["auto_delete"], -counts[queue["name"]]))
         there = {each["name"]: each for each in await target.api.queues(vhost)}
         todo = deque(
-            (_with_policies(each, there), _as_drained(_with_policies(each, there), guard, there))
+            (
+                _with_policies(each, there),
+                _drain_settings(_with_policies(each, there), guard, there),
+            )
             for each in full
         )
         work = _Work(vhost, source, target, todo, vhost, vhost, guard)
@@ -175,7 +178,7 @@ async def set_aside(
     number. `names` maps each queue to its message count.
     """
     todo = deque(
-        (each, _as_drained(each, guard, aside=True))
+        (each, _drain_settings(each, guard, aside=True))
         for each in await source.api.queues(vhost)
         if each["name"] in names and is_movable(each)
     )
@@ -234,7 +237,7 @@ async def _worker(work: _Work, *, first: bool) -> None:
     try:
         target = await work.target.link(work.put_into)
     except MoveError as error:
-        if first or not _is_full(error):
+        if first or not _is_connection_limit(error):
             raise
         return  # the connection limit is reached, so leave the queues to the other workers
     work.links.append(target)
@@ -242,12 +245,12 @@ async def _worker(work: _Work, *, first: bool) -> None:
         try:
             source = await work.source.link(work.taken_from, frame_max=target.frame_max)
         except MoveError as error:
-            if first or not _is_full(error):
+            if first or not _is_connection_limit(error):
                 raise
             return
         more: list[AmqpClient] = []
         try:
-            ways = _help(work, more)
+            ways = _drain_helpers(work, more)
             drain = QueueDrain(source, target, impersonator=work.target.impersonator, help=ways)
             await drain.prepare()
             work.begun.set()
@@ -265,12 +268,12 @@ async def _worker(work: _Work, *, first: bool) -> None:
         await target.close()
 
 
-def _is_full(error: CipherMQError) -> bool:
+def _is_connection_limit(error: CipherMQError) -> bool:
     """Whether the broker, the vhost or our user has reached its limit of connections."""
     return "limit" in str(error)
 
 
-def _help(work: _Work, more: list[AmqpClient]) -> DrainHelpers:
+def _drain_helpers(work: _Work, more: list[AmqpClient]) -> DrainHelpers:
     """Build the callbacks for a `QueueDrain`. They add new target connections to `more`."""
 
     async def holder() -> AmqpClient:
@@ -300,7 +303,7 @@ def _with_policies(queue: Json, there: Mapping[str, Json]) -> Json:
     return queue | {_POLICIES: both[1] | both[0]}
 
 
-def _as_drained(
+def _drain_settings(
     queue: Json,
     guard: KeepAliveConsumers,
     there: Mapping[str, Json] | None = None,

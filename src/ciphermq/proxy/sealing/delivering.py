@@ -113,13 +113,13 @@ class BrokerStream(FrameStream):
         channel = self._channels[number]
         name, _ = frames.short(payload, 4)
         if not channel.declares:
-            return self._distrust(number, "the broker has answered no Declare")
+            return self._close_for_broker_fault(number, "the broker has answered no Declare")
         asked = channel.declares.popleft()
         # The application will consume from the queue that DeclareOk names, or use it as its reply
         # address. So refuse any name but the requested one, or a generated one if none was
         # requested.
         if name != asked and (asked or not name.startswith(SERVER_NAMED)):
-            return self._distrust(number, "the broker has declared another queue")
+            return self._close_for_broker_fault(number, "the broker has declared another queue")
         if not asked and not channel.declares:
             channel.declared = name
         return None
@@ -129,7 +129,7 @@ class BrokerStream(FrameStream):
         # Client libraries route deliveries by the tag in ConsumeOk. So the broker must not
         # substitute another consumer's tag.
         if not consumes or consumes.popleft() != frames.short(payload, 4)[0]:
-            return self._distrust(number, "the broker has named another consumer")
+            return self._close_for_broker_fault(number, "the broker has named another consumer")
         return None
 
     def _cancelled(self, number: int, payload: bytes) -> bytes | None:
@@ -140,13 +140,13 @@ class BrokerStream(FrameStream):
         at = 5 + payload[4]
         consumer = self._channels[number].consumers.get(payload[5:at])
         if consumer is None:
-            return self._distrust(number, "the broker has named an unknown consumer")
+            return self._close_for_broker_fault(number, "the broker has named an unknown consumer")
         return self._expect(number, payload, at + 9, consumer)
 
     def _got(self, number: int, payload: bytes) -> bytes | None:
         gets = self._channels[number].gets
         if not gets:
-            return self._distrust(number, "the broker has answered no request")
+            return self._close_for_broker_fault(number, "the broker has answered no request")
         return self._expect(number, payload, 13, gets.popleft())
 
     def _got_none(self, number: int, _payload: bytes) -> bytes | None:
@@ -167,7 +167,7 @@ class BrokerStream(FrameStream):
         self.begin(number, _Delivery(payload, route_at, consumer))
         return b""
 
-    def _distrust(self, number: int, reason: str) -> bytes:
+    def _close_for_broker_fault(self, number: int, reason: str) -> bytes:
         self._channels.refuse(number, methods.INTERNAL_ERROR, reason)
         return b""
 
@@ -187,11 +187,11 @@ class BrokerStream(FrameStream):
             else:
                 self._pass(number, message)
         except BodyRefused as error:
-            self._distrust(number, str(error))
+            self._close_for_broker_fault(number, str(error))
 
     def on_bad_frame(self, number: int, reason: str) -> None:
         """Close the channel on which the broker has sent invalid data."""
-        self._distrust(number, f"the broker has sent invalid data: {reason}")
+        self._close_for_broker_fault(number, f"the broker has sent invalid data: {reason}")
 
     def _open(
         self, number: int, message: _Delivery, rule: QueueRule, error: CipherMQError | None = None
@@ -210,7 +210,7 @@ class BrokerStream(FrameStream):
             else:
                 self._emit(number, message, opened)
         except BatchError as refusal:
-            self._put_aside(number, message, rule, refusal)
+            self._move_to_refused_queue(number, message, rule, refusal)
         except CipherMQError as fault:
             # The fault is in this machine, not in the message. Close the channel, so that the
             # broker requeues the message.
@@ -306,7 +306,9 @@ class BrokerStream(FrameStream):
             # This proxy can't confirm that it published the returned message. Don't forward it,
             # because the application might publish it again, and the proxy would then seal content
             # that the broker has invented.
-            self._distrust(number, "the broker has returned a message that was not published here")
+            self._close_for_broker_fault(
+                number, "the broker has returned a message that was not published here"
+            )
             return
         frames.add_message(
             self._out, number, message.payload, plain.properties, plain.content, self._frame_max
@@ -314,7 +316,7 @@ class BrokerStream(FrameStream):
 
     # --- refused messages -------------------------------------------------------------------------
 
-    def _put_aside(
+    def _move_to_refused_queue(
         self, number: int, message: _Delivery, rule: QueueRule, refusal: BatchError
     ) -> None:
         """Move a message that can't be opened into the queue for refused ones."""

@@ -204,14 +204,14 @@ class ClientLogin:
         added = {**self._added, "amqpprox_host": f"(:{self._listen_port}) {_HERE}:{port}"}
         whole = write_start_ok(self._start_ok, added)
         if len(whole) > limits.AMQP_FIRST_FRAME:
-            bare = _first_frames(write_start_ok(self._start_ok, {}))
-            while added and _first_frames(whole) != bare:
+            bare = _size_steps(write_start_ok(self._start_ok, {}))
+            while added and _size_steps(whole) != bare:
                 added.popitem()
                 whole = write_start_ok(self._start_ok, added)
         return whole
 
 
-def _first_frames(frame: bytes) -> tuple[int, int]:
+def _size_steps(frame: bytes) -> tuple[int, int]:
     """Return how many multiples of 4,096 bytes the frame exceeds, and the same for its payload.
 
     RabbitMQ applies its size limit to the payload.
@@ -340,14 +340,16 @@ class BrokerHandshake:
         login = self._client.start_ok(end.local_address[1])
         login += self._tune_ok_open(self._greeting.tunes[self._backend.name])
         steps = (start, login), (tune, b"")
-        self._answers = make(end.fd, BUFFER, limits.AMQP_FIRST_FRAME, steps, self._on_other)
+        self._answers = make(
+            end.fd, BUFFER, limits.AMQP_FIRST_FRAME, steps, self._on_unexpected_read
+        )
         # The accelerator doesn't update the deadline after each step. So set the shortest timeout,
         # and let `_catch_up` work out the real deadline if that one passes.
         soonest = min(timeouts.start, timeouts.tune, timeouts.open_ok)
-        self._deadline.set(soonest, _AT_START, self._on_soonest)
+        self._deadline.set(soonest, _AT_START, self._on_shortest_timeout)
         end.on_readable(self._answers)
 
-    def _on_other(self, at: int, size: int, unsent: bytes) -> None:
+    def _on_unexpected_read(self, at: int, size: int, unsent: bytes) -> None:
         """Take over from the C accelerator, which has read unexpected bytes or found that the
         broker has disconnected.
         """
@@ -364,7 +366,7 @@ class BrokerHandshake:
                 end.error = end.error or OSError(-size, os.strerror(-size))
             self._on_lost()
 
-    def _on_soonest(self, _: str) -> None:
+    def _on_shortest_timeout(self, _: str) -> None:
         self._catch_up()
 
     def _catch_up(self) -> None:

@@ -244,15 +244,19 @@ class ClientHandshake:
             return
         self.offered = properties.tune
         self._answers = compiled.answers(
-            connection.fd, BUFFER, limits.AMQP_FIRST_FRAME, properties.steps, self._on_other
+            connection.fd,
+            BUFFER,
+            limits.AMQP_FIRST_FRAME,
+            properties.steps,
+            self._on_unexpected_read,
         )
         # The accelerator doesn't update the deadline after each step. So set the shortest timeout,
         # and let `catch_up` work out the real deadline if that one passes.
         soonest = min(timeouts.header, timeouts.start_ok, timeouts.tune_ok)
-        self._deadline.set(soonest, _AT_HEADER, self._on_soonest)
+        self._deadline.set(soonest, _AT_HEADER, self._on_shortest_timeout)
         connection.on_readable(self._answers)
 
-    def _on_other(self, at: int, size: int, unsent: bytes) -> None:
+    def _on_unexpected_read(self, at: int, size: int, unsent: bytes) -> None:
         """Take over from the C accelerator, which has read unexpected bytes or found that the
         client has disconnected.
         """
@@ -265,7 +269,7 @@ class ClientHandshake:
         self._handshake.held += VIEW[at:size]
         self._handle_methods()
 
-    def _on_soonest(self, _: str) -> None:
+    def _on_shortest_timeout(self, _: str) -> None:
         self.catch_up()
 
     def catch_up(self) -> None:

@@ -172,7 +172,7 @@ class Tunnel:
         """Send the client OpenOk, and let the C code (`_relay.c`) forward all that follows."""
         sent, client, broker, first = self._sent, self.client, self.broker, methods.OPEN_OK
         self._sent = PumpCounts(sent.bytes + len(first), sent.frames + 1, sent.reads + 1)
-        most, on_other = limits.PROXY_SMALL_BUFFER, self._on_other
+        most, on_other = limits.PROXY_SMALL_BUFFER, self._on_relay_read
         size = limits.AMQP_FRAME
         to_broker = relay(client.fd, broker.fd, BUFFER, most, size, size, on_other)
         to_client = relay(broker.fd, client.fd, BUFFER, most, *_LIMITS, on_other)
@@ -183,7 +183,7 @@ class Tunnel:
         if not accepted:
             self.to_client.stall()
 
-    def _on_other(self, relay: Relay, size: int, sent: int | None) -> None:
+    def _on_relay_read(self, relay: Relay, size: int, sent: int | None) -> None:
         """Handle a read that the C forwarder (`_relay.c`) has left to Python.
 
         That happens for a Close or CloseOk, a read that it couldn't forward whole, and the end of a

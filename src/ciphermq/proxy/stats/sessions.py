@@ -24,7 +24,7 @@ class SessionTotals:
         self._recent: dict[StatKeys, Counts] = {}
         """The counts of recently ended sessions, by their vhost, backend and source.
 
-        `_settle` adds them to the totals.
+        `_merge_recent` adds them to the totals.
         """
 
     def ended(self, session: ProxySession, how: Ending) -> None:
@@ -33,14 +33,14 @@ class SessionTotals:
         counts = self._recent.get(keys)
         if counts is None:
             if len(self._recent) >= proxy_limits.PROXY_SOURCES:
-                self._settle()
+                self._merge_recent()
             counts = self._recent[keys] = Counts()
         _add_totals(counts, session)
         setattr(counts, how, getattr(counts, how) + 1)
 
     def sum(self, sessions: Iterable[ProxySession]) -> StatTotals:
         """Return the totals of all ended sessions plus these current `sessions`."""
-        self._settle()
+        self._merge_recent()
         totals = StatTotals()
         totals.add(self._ended)
         together: dict[StatKeys, Counts] = {}
@@ -60,7 +60,7 @@ class SessionTotals:
             totals.count(counts, keys)
         return totals
 
-    def _settle(self) -> None:
+    def _merge_recent(self) -> None:
         """Add the recently ended sessions to the totals.
 
         Each addition updates up to five groups. Most sessions have the same vhost, backend and
