@@ -179,7 +179,7 @@ class Directory:
             if any(not crl.serials.isdisjoint(known.certificates) for crl in crls):
                 group = known.key.client
                 raise KeyRecordRevoked(
-                    f"a revoked certificate has had the present key of the group {group!r}: "
+                    f"a revoked certificate was given the current key of the group {group!r}: "
                     f"nothing is sealed to it until {ids.group_owner(group)!r} has run `ciphermq "
                     "groups renew`, and the new record is among the keys"
                 )

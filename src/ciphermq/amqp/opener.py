@@ -258,7 +258,7 @@ class AmqpOpener:
         if not self._warned_plain:
             self._warned_plain = True
             _log.warning(
-                "a message that is not sealed was accepted: RabbitMQ may have written it",
+                "a message that is not sealed was accepted: RabbitMQ may have forged it",
                 queue=self._queue,
                 remedy="require sealed messages",
             )
@@ -336,7 +336,7 @@ class AmqpOpener:
         rule, vhost = headers.get(RULE_HEADER, ""), headers.get(VHOST_HEADER, "")
         if rule not in self.rules or vhost not in self._vhosts:
             raise RuleNotTaken(
-                f"this queue takes no messages of the rule {rule!r} in the virtual host {vhost!r}"
+                f"this queue does not accept the rule {rule!r} from the virtual host {vhost!r}"
             )
         key = amqp_format.derive(batch, session_key)
         added = property_list.text_field(property_list.SENDER, header.sender)
@@ -447,7 +447,7 @@ class AmqpOpener:
     def _check_age(self, sent_ms: int, now: int) -> None:
         if self._max_age_ms is not None and now - sent_ms > self._max_age_ms:
             raise BatchTooOld(
-                f"the message is {(now - sent_ms) // 1000} s old, and the rule takes none over "
+                f"the message is {(now - sent_ms) // 1000} s old, and the maximum age is "
                 f"{self._max_age_ms // 1000} s"
             )
 

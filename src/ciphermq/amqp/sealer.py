@@ -285,6 +285,6 @@ class AmqpSealer:
             with self._renewing:
                 self._make_key()
         except CipherMQError as error:
-            _log.warning("a data key can't be renewed", rule=self.rule, reason=str(error))
+            _log.warning("the encryption key can't be renewed", rule=self.rule, reason=str(error))
         finally:
             self._background = None

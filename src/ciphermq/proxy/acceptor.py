@@ -95,7 +95,7 @@ class Acceptor:
     def _accept(self, sock: socket.socket, listener: Listener, at_once: int) -> None:
         for _ in range(at_once):
             if self._held() >= self._most:
-                self._pause(f"{self._most} sessions are the most that its descriptors allow")
+                self._pause(f"the limit on open files allows only {self._most} sessions")
                 return
             try:
                 connection, address = sock.accept()

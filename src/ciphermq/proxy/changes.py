@@ -59,7 +59,7 @@ about 200 bytes each."""
 def check_names(names: Collection[str]) -> None:
     """Raise `ProxyError` if there are too many names, or one is invalid."""
     if len(names) > MAX_PROXY_ENTRIES:
-        raise ProxyError(f"At most {MAX_PROXY_ENTRIES} of each are kept.")
+        raise ProxyError(f"The proxy allows at most {MAX_PROXY_ENTRIES} entries of one kind.")
     for name in names:
         # A listing would send control characters in a name to the user's terminal.
         if not name or not name.isprintable() or len(name.encode()) > limits.MAX_PROXY_NAME:
@@ -625,7 +625,7 @@ def check_sealing(settings: SealingSettings) -> None:
     for rule in settings.publish:
         for receiver in rule.receivers:
             if not ids.is_receiver(receiver):
-                raise ProxyError(f"'{receiver}' is no client's or group's name.")
+                raise ProxyError(f"'{receiver}' is not a valid name of a client or group.")
 
 
 # --- the proxy itself -------------------------------------------------------------------------

@@ -145,7 +145,7 @@ def _named(name: str, member: object) -> object:
     if not isinstance(member, dict):
         return member
     if "name" in member:
-        raise ProxyError(f"'{name}' has its key as its name: remove `name`.")
+        raise ProxyError(f"'{name}' is named by its TOML heading: remove the key `name`.")
     return {"name": name, **member}
 
 

@@ -106,7 +106,7 @@ def _usage(program: str, *, asked: bool) -> int:
         "The words are a command; HELP shows all of them.\n"
     )
     if program != OLD_NAME:
-        text += "Beyond these: vhost move; vhost move --help explains it.\n"
+        text += "To move a virtual host to other brokers, see: vhost move --help\n"
     (sys.stdout if asked else sys.stderr).write(text)
     return DONE if asked else USAGE
 

@@ -160,7 +160,7 @@ def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> N
         type=_count,
         default=default_workers(),
         metavar="N",
-        help=f"worker processes, 1 to {PROXY_WORKERS} [default: one a core, at most "
+        help=f"worker processes, 1 to {PROXY_WORKERS} [default: one per core, at most "
         f"{PROXY_WORKERS_DEFAULT}]",
     )
     add(
@@ -185,7 +185,7 @@ def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> N
         help="record sessions and commands in an audit trail there [default: audit in the state "
         "directory that systemd gives; otherwise there is none]",
     )
-    add("--log-json", action="store_true", help="log files have one JSON object a line")
+    add("--log-json", action="store_true", help="write log files as JSON, one object per line")
     add(
         "--verbosity",
         "-v",
@@ -214,7 +214,7 @@ def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> N
         type=_drain_time,
         default=limits.PROXY_HANDOVER_DRAIN,
         metavar="DURATION",
-        help="how long sessions may go on after this proxy is replaced [default: %(default)g]",
+        help="how long sessions may continue after this proxy is replaced [default: %(default)g]",
     )
     add(
         "--cleanup-interval",
@@ -222,9 +222,9 @@ def _add_flags(parser: argparse.ArgumentParser, log_directory: Path | None) -> N
         type=_milliseconds,
         default=round(limits.PROXY_STATISTICS_PERIOD * 1000),
         metavar="MS",
-        help="the period of statistics [default: %(default)s]",
+        help="the interval between statistics, in milliseconds [default: %(default)s]",
     )
-    simple = "in simple mode (these three together): "
+    simple = "in simple mode (give all three options): "
     add(
         "--listen-port",
         "--listenPort",

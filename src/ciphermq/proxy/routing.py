@@ -124,7 +124,11 @@ class Router:
         then avoid the backend.
         """
         if isinstance(error, OSError) and error.errno in OUT_OF_RESOURCES:
-            _log.error("no descriptor for a backend", backend=backend.name, reason=str(error))
+            _log.error(
+                "too many open files, or too little memory, to connect to a backend",
+                backend=backend.name,
+                reason=str(error),
+            )
             return
         _log.warning("backend failed", backend=backend.name, reason=str(error))
         self.health.failed(backend.name, now, str(error))

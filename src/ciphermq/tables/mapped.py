@@ -260,7 +260,7 @@ def _read_shape(fd: int, path: Path) -> Shape:
     if order != _ORDER:
         raise TableRefused(f"{path} is from a machine with another byte order")
     if os.fstat(fd).st_size != shape.file_size:
-        raise TableRefused(f"{path} has another size than it was made with")
+        raise TableRefused(f"{path} has a different size than when it was created")
     return shape
 
 

@@ -52,17 +52,17 @@ def parse_address(url: str) -> tuple[str, HostPort]:
         host, port = parts.hostname, parts.port
         (host or "").encode("idna")
     except ValueError as error:
-        raise UsageError(f"{url!r} is no server's URL: {error}") from None
+        raise UsageError(f"{url!r} is not a valid server URL: {error}") from None
     scheme = parts.scheme
     if scheme not in _PORTS:
         raise UsageError(
-            f"{url!r} is no server's URL: it must begin with {SCHEME}:// (TCP) or {ZMQ_SCHEME}:// "
-            "(ZeroMQ)"
+            f"{url!r} is not a valid server URL: it must begin with {SCHEME}:// (TCP) or "
+            f"{ZMQ_SCHEME}:// (ZeroMQ)"
         )
     if parts.path.strip("/") or parts.query or parts.fragment or "@" in parts.netloc:
-        raise UsageError(f"{url!r} is no server's URL: only {scheme}://host:port is allowed")
+        raise UsageError(f"{url!r} is not a valid server URL: only {scheme}://host:port is allowed")
     if not host:
-        raise UsageError(f"{url!r} is no server's URL: the host is missing")
+        raise UsageError(f"{url!r} is not a valid server URL: the host is missing")
     return scheme, (host, _PORTS[scheme] if port is None else port)
 
 

@@ -247,6 +247,6 @@ def _plain(user: ExternalUser) -> Credentials:
         with textfile.open_text(Path(user.password_file)) as lines:
             password = textfile.first_line(lines)
     except (OSError, UnicodeDecodeError) as error:
-        _log.error("password file", path=user.password_file, reason=str(error))
+        _log.error("a password file can't be read", path=user.password_file, reason=str(error))
         raise _denial(f"the password of user '{user.user}' can't be read at the proxy") from error
     return Credentials(b"\0" + user.user.encode() + b"\0" + password.encode())

@@ -279,7 +279,7 @@ _UNITS: Final[dict[LimitKind, str]] = {
 
 @rule(
     "LIMIT DATA_RATE|DATA_RATE_ALARM VHOST vhost bytes",
-    "Limit what each client of one vhost sends; this goes before the default",
+    "Limit what each client of one vhost sends; this overrides the default",
 )
 @rule(
     "LIMIT DATA_RATE|DATA_RATE_ALARM DEFAULT bytes",
@@ -288,12 +288,12 @@ _UNITS: Final[dict[LimitKind, str]] = {
 @rule(
     "LIMIT CONN_RATE|CONN_RATE_ALARM|CONNECTIONS|CONNECTIONS_ALARM|TOTAL_CONN|TOTAL_CONN_ALARM"
     " VHOST vhost number",
-    "Limit one vhost's connections; this goes before the default",
+    "Limit one vhost's connections; this overrides the default",
 )
 @rule(
     "LIMIT CONN_RATE|CONN_RATE_ALARM|CONNECTIONS|CONNECTIONS_ALARM|TOTAL_CONN|TOTAL_CONN_ALARM"
     " DEFAULT number",
-    "Limit every vhost's connections, a second or at a time; alarms only log",
+    "Limit every vhost's connections, per second or open at once; alarms only log",
 )
 async def set_limit(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Clients above a connection limit get Close 506. Clients above a data rate are slowed down.

@@ -131,7 +131,7 @@ class AmqpClient(asyncio.Protocol):
                         lambda: link, address.host, address.port, ssl=address.tls
                     )
                 except ssl.SSLError as error:
-                    raise TlsFailed(f"{address!r}: no TLS with this broker: {error}") from error
+                    raise TlsFailed(f"{address!r}: TLS with this broker failed: {error}") from error
                 except OSError as error:
                     raise ConnectFailed(f"{address!r} can't be reached: {error}") from error
                 await link._handshake(vhost, frame_max)

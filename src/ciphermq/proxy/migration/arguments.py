@@ -56,7 +56,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("--to", metavar="FARM", help="the target farm")
     made.add_argument("--back", action="store_true", help="undo the last move, or a part of one")
     made.add_argument("--dry-run", action="store_true", help="show the plan and change nothing")
-    made.add_argument("--json", action="store_true", help="the plan, the result, errors as JSON")
+    made.add_argument("--json", action="store_true", help="print results and errors as JSON")
     for side in ("source", "target"):
         made.add_argument(
             f"--{side}",
@@ -71,11 +71,14 @@ def parser() -> argparse.ArgumentParser:
             metavar="HOST:PORT",
             action="append",
             default=[],
-            help="AMQP address to move messages by (amqps://HOST:PORT with TLS), instead of the "
-            "farm's backends",
+            help="AMQP address for moving the messages (amqps://HOST:PORT with TLS), instead of "
+            "the farm's backends",
         )
     made.add_argument(
-        "--ca", metavar="FILE", type=Path, help="CA of both sides, for https and amqps"
+        "--ca",
+        metavar="FILE",
+        type=Path,
+        help="CA certificates that verify both brokers, for https and amqps",
     )
     made.add_argument(
         "--leave-behind",
@@ -94,7 +97,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument(
         "--mirrored-to-quorum",
         action="store_true",
-        help="make quorum queues of mirrored ones, which RabbitMQ 4 doesn't know",
+        help="convert mirrored queues, which RabbitMQ 4 lacks, to quorum queues",
     )
     made.add_argument(
         "--state",
@@ -110,7 +113,7 @@ def read(words: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments. Raises UsageError; exits for ``--help``."""
     arguments = parser().parse_args(list(words))
     if bool(arguments.to) == bool(arguments.back):
-        raise UsageError("Say either --to FARM or --back")
+        raise UsageError("Give either --to FARM or --back")
     return arguments
 
 

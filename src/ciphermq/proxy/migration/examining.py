@@ -142,7 +142,7 @@ async def _compare_connections(
         if limit is not None and limit < least:
             text = (
                 f"{broker} allows {limit} connections to the vhost, and a move needs {least}: "
-                "raise max-connections for its time"
+                "raise max-connections until the move is done"
             )
             if text not in found.problems:
                 found.problems.append(text)

@@ -218,8 +218,8 @@ def _mirrored_note(names: list[str], options: MoveOptions) -> str:
             "declare it must declare it so, too (x-queue-type)"
         )
     return (
-        f"{_named(names)}: mirrored, which RabbitMQ 4 doesn't know; use --mirrored-to-quorum to "
-        "make quorum queues of such"
+        f"{_named(names)}: mirrored, which RabbitMQ 4 doesn't support; use --mirrored-to-quorum to "
+        "convert such queues to quorum queues"
     )
 
 

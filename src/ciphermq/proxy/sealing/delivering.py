@@ -113,7 +113,9 @@ class BrokerStream(FrameStream):
         channel = self._channels[number]
         name, _ = frames.short(payload, 4)
         if not channel.declares:
-            return self._close_for_broker_fault(number, "the broker has answered no Declare")
+            return self._close_for_broker_fault(
+                number, "the broker answered a Declare that was not sent"
+            )
         asked = channel.declares.popleft()
         # The application will consume from the queue that DeclareOk names, or use it as its reply
         # address. So refuse any name but the requested one, or a generated one if none was
@@ -146,7 +148,9 @@ class BrokerStream(FrameStream):
     def _got(self, number: int, payload: bytes) -> bytes | None:
         gets = self._channels[number].gets
         if not gets:
-            return self._close_for_broker_fault(number, "the broker has answered no request")
+            return self._close_for_broker_fault(
+                number, "the broker answered a Get that was not sent"
+            )
         return self._expect(number, payload, 13, gets.popleft())
 
     def _got_none(self, number: int, _payload: bytes) -> bytes | None:

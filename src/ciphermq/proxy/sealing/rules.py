@@ -205,7 +205,7 @@ class VhostRules:
         if rule is None:
             if self._strict:
                 raise AccessRefused(
-                    f"no rule says what the queue {name!r} takes (SEAL CONSUME adds one)"
+                    f"no rule says what the queue {name!r} accepts (SEAL CONSUME adds one)"
                 )
             if None not in self._queues.values():
                 _log.warning(

@@ -87,7 +87,7 @@ class SealingService:
             else:
                 await in_thread(self.directory.refresh)
         except CipherMQError as error:
-            _log.warning("the identity can't be renewed", reason=str(error))
+            _log.warning("the identity can't be reloaded", reason=str(error))
         if self.directory is not None:
             await in_thread(self.directory.refresh_groups)
             await in_thread(self.directory.check_expiry, self._record_names(self.directory))

@@ -257,7 +257,7 @@ async def log_in(
             except LimitsChanged:
                 reply = await handshake.run(source, tls)  # retry with the broker's new limits
         except LoginFailed as error:
-            result = "took the login"
+            result = "completed the login"
             _log.warning("backend passed over", backend=backend.name, reason=str(error))
             cut_off += isinstance(error, LoginCutOff)
             if cut_off == _MOST_CUT_OFF:

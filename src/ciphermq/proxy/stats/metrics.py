@@ -229,7 +229,7 @@ class MetricsPage:
         try:
             return answer(await self._status())
         except CipherMQError as error:
-            _log.error("no metrics", reason=str(error))
+            _log.error("the metrics can't be collected", reason=str(error))
             return text(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
 
     def _metrics(self, status: ProxyStatus) -> Response:

@@ -95,7 +95,7 @@ class ProxyPage:
             if counts.get("plain")
         ]
         warnings += [
-            f"{refused} messages of queue '{queue}' could not be opened, and were put aside."
+            f"{refused} messages of queue '{queue}' could not be opened, and were refused."
             for queues in status.opened.values()
             for queue, counts in queues.items()
             if (refused := sum(counts.values()) - counts.get("plain", 0) - counts.get("opened", 0))

@@ -148,7 +148,7 @@ class Sampler:
         except (ProxyError, OSError) as error:
             # A process without free descriptors can't even read its own usage. Log the error and
             # keep sampling, because all readers of the statistics wait for the next sample.
-            _log.error("no statistics", reason=str(error))
+            _log.error("the statistics can't be collected", reason=str(error))
             return None
 
 

@@ -190,7 +190,9 @@ class Supervisor(ControlledProxy):
             tls.check(configuration)
         # Start anyway, because clients without TLS can still be served.
         except ConfigError as error:
-            _log.error("clients can't have TLS", reason=str(error))
+            _log.error(
+                "TLS clients can't connect until the TLS files are corrected", reason=str(error)
+            )
         return configuration
 
     def _inherit(self, takeover: Takeover) -> Configuration:
@@ -321,7 +323,7 @@ class Supervisor(ControlledProxy):
                 await self._old_process.ended()
         else:
             cut = _sum(await self._ask_all(question, max_wait))
-        _log.info("the end", sessions_cut_off=cut)
+        _log.info("the proxy has stopped", sessions_cut_off=cut)
 
     async def _clean_up(self) -> None:
         if self._handover is not None:
