@@ -42,7 +42,7 @@ class _CachedRecord(NamedTuple):
     key: ReceiverKey
     record: bytes
     members: tuple[str, ...]
-    """The members of a group. For a client's record, only that client."""
+    """The names of the group's members. If the record is a client's, only that client's name."""
     keyring: Keyring | None
     """The group's private keys if this identity is a member, and otherwise None."""
     certificates: tuple[int, ...]
@@ -72,7 +72,7 @@ class Directory:
         self._renewal_failing = False
         self._state_failing = False
         self._known: dict[str, _CachedRecord] = {}
-        self._clock = SteadyClock()  # records also age while the machine is suspended
+        self._clock = SteadyClock()  # this clock also runs while the machine is suspended
 
     @property
     def state(self) -> object:
@@ -109,7 +109,8 @@ class Directory:
         """Warn if the record of one of these clients or groups expires soon, even if no message
         needs it now."""
         for name in filter(self.expiry.is_due, names):
-            # A missing record or an unavailable source is reported when a message needs it.
+            # Ignore a missing record or an unavailable source here. Those errors are reported when
+            # a message needs the record.
             with suppress(CipherMQError):
                 self.expiry.note_record(name, self._source.record(name))
 
@@ -164,8 +165,9 @@ class Directory:
             except RevocationListStale:
                 continue  # the CRL is older than ours, is another CA's, or is unusable
             except Exception:
-                # A newer CRL exists but can't be stored. Invalidate the keys that encrypt messages,
-                # because none may be used until the CRL is installed.
+                # A newer CRL exists but can't be stored. It may revoke a receiver, so invalidate
+                # the cached keys that encrypt messages: none may be used until the CRL is
+                # installed.
                 self.generation += 1
                 raise
 
@@ -303,7 +305,8 @@ class Directory:
             member = group.member(identity.name)
             if member is not None and member.secret is not None:
                 if member.secret.key_id not in identity.keyring:
-                    # The identity's key may have been rotated, perhaps by another process.
+                    # The group's secret is sealed to a key of ours that is not loaded. Another
+                    # process may have created that key, so reload the key files.
                     identity.keys.reload()
                 own = identity.keyring.find(member.secret.key_id)
                 opened = open_keys(group, identity.name, member.secret, own)

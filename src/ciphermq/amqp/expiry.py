@@ -44,7 +44,7 @@ class Expiry(NamedTuple):
     """How a warning names the record, CRL or certificate, such as "the key record of 'bob'"."""
     end_ms: int
     notice_ms: int
-    """How long before the expiry the warnings begin."""
+    """How long before the expiry the warnings begin, in milliseconds."""
     remedy: str
 
     def warning(self, at_ms: int) -> str | None:
@@ -98,7 +98,7 @@ class ExpiryWatch:
                 client = keyrecord.parse(record).record
                 begin_ms, end_ms = client.not_before_ms, client.not_after_ms
         except KeyRecordMalformed:
-            return  # the code that uses the record reports this
+            return  # a malformed record is reported when it is used
         notice_ms = min(KEY_RECORD_WARNING * 1000, (end_ms - begin_ms) // 4)
         title = f"the key record of {name!r}"
         expiry = Expiry("key_record", name, title, end_ms, notice_ms, self._record_remedy(name))

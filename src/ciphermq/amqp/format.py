@@ -50,7 +50,7 @@ For 32 receivers, that batch has 40 KiB.
 MAGIC: Final = b"CMQA"
 VERSION: Final = 1
 SIGNED: Final = 1
-"""The flag that marks a message with its own signature."""
+"""The bit in a sealed body's flags which says that the message has its own signature."""
 
 SERVER_NAMED: Final = "amq.gen-"
 """The prefix of queue names that RabbitMQ chooses. No client can declare such a queue."""

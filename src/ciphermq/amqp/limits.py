@@ -15,5 +15,7 @@ AMQP_MAX_AGE: Final = 30 * DAY
 """The default maximum age of a sealed AMQP message. Older messages are refused."""
 
 AMQP_MESSAGE: Final = 128 * MIB
-"""Maximum size of a message to seal or open, since all of it is in memory. RabbitMQ has the same
-limit."""
+"""The maximum size of a message that is encrypted or decrypted.
+
+The whole message is held in memory. RabbitMQ 3.8 to 3.13 have the same limit by default.
+"""

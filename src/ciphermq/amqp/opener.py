@@ -318,8 +318,9 @@ class AmqpOpener:
             raise BadSignature("the message has no signature of its own, which the rule requires")
         batch = amqp_format.key_batch_of(head)
         header = envelope.parse(batch).header
-        # Do the checks that need no private key first. Otherwise an unauthorised sender could stop
-        # this consumer by sealing to a key that the consumer lacks.
+        # Check the message's age and sender before looking for the private key. A missing key stops
+        # the consumer, so an unauthorised sender could otherwise stop it by sealing to a key that
+        # it lacks.
         self._check_age(header.created_ms + _SPAN_MS, now_ms())
         own_name = self._directory.identity.name
         names = [ref.client for ref in header.receivers]

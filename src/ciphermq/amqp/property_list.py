@@ -30,8 +30,9 @@ RabbitMQ can be configured to add values such as a timestamp to each message (wi
 interceptors"). The sender's seal doesn't cover them. The names are joined by commas.
 """
 _OWN: Final = re.compile(rb"x-ciphermq-", re.IGNORECASE)
-"""The prefix of headers that only the program which opens a message may set. It is matched in any
-case, because some frameworks ignore the case of header names.
+"""The prefix of the headers that CipherMQ adds on delivery, which no publisher may set.
+
+It is matched without regard to case, because some frameworks ignore the case of header names.
 """
 
 WORKING_HEADERS: Final = frozenset(
@@ -44,8 +45,10 @@ _REPORTED: Final = re.compile(
     rb"|delivery-count|acquired-count|stream-offset|received-from|shovelled|shovelled-by"
     rb"|shovelled-timestamp|stream-filter-value)"
 )
-"""RabbitMQ's own headers, which the consumer gets as RabbitMQ reports them. When an application
-republishes a message, they are also sent unencrypted, because RabbitMQ uses them to detect cycles.
+"""The headers that RabbitMQ sets itself, such as ``x-death``.
+
+The consumer gets RabbitMQ's values of these headers. If an application republishes a message with
+them, they are also sent unencrypted, because RabbitMQ uses them to detect cycles.
 """
 _INTERCEPTOR_HEADERS: Final = frozenset({b"timestamp_in_ms", b"x-routed-by"})
 """Headers that RabbitMQ can be configured to add to each message (by "message interceptors")."""
@@ -70,7 +73,7 @@ _TIMESTAMP: Final = 0x0040
 _USER_ID: Final = 0x0010
 _ORDER: Final = tuple(1 << bit for bit in range(15, 1, -1))
 _SIZES: Final = {_DELIVERY_MODE: 1, _PRIORITY: 1, _TIMESTAMP: 8}
-"""The sizes of the values that are neither strings nor a table."""
+"""The sizes in bytes of the fixed-size properties, by their flags."""
 _OUTSIDE: Final = _DELIVERY_MODE | _PRIORITY | _EXPIRATION | _USER_ID
 _DIRECT_REPLY: Final = b"amq.rabbitmq.reply-to"
 _TABLE: Final = ord("F")
@@ -151,8 +154,10 @@ _NO_HEADERS: Final = -2
 
 @lru_cache(1024)
 def _steps(flags: int) -> tuple[int, ...]:
-    """Return the layout of the values that these flags announce. Each entry is 0 for a short
-    string, the size of a fixed-size value, or a negative number for the headers.
+    """Return how to step over each value of a property list that has these `flags`.
+
+    An entry is 0 for a short string, the size of a fixed-size value, or a negative number for the
+    place of the headers.
     """
     strings = [0 for flag in _flags_of(flags) if flag > _HEADERS]
     rest = [_SIZES.get(flag, 0) for flag in _flags_of(flags) if flag < _HEADERS]
@@ -229,8 +234,10 @@ _ORDINARY: Final = {
     flags: (flags | _CONTENT_TYPE).to_bytes(2, "big") + _PLAIN[_CONTENT_TYPE]
     for flags in (0, _DELIVERY_MODE, _PRIORITY, _BYTES)
 }
-"""The precomputed start of the unencrypted property list that `outside` returns for an ordinary
-message. The key says which of the delivery mode and the priority are set.
+"""The precomputed first bytes of the unencrypted properties of a message without special needs.
+
+They hold the flags and the content type. The dict's key says, as flag bits, whether the message has
+a delivery mode and a priority.
 """
 
 
@@ -310,7 +317,8 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
     table = b"".join((table, reported, added))
     values[_HEADERS] = len(table).to_bytes(4, "big") + table
     if values.get(_USER_ID) != reports.get(_USER_ID):
-        # RabbitMQ has validated only the unencrypted user id. So drop a sealed one that differs.
+        # RabbitMQ checks the unencrypted `user_id` against the publisher's login, but can't see the
+        # sealed one. So drop the sealed `user_id` if the two differ.
         values.pop(_USER_ID, None)
     if _EXPIRATION in values and _EXPIRATION not in reports:
         # RabbitMQ removes the expiration from a dead letter, so that it doesn't expire again. So
@@ -367,8 +375,8 @@ def plain(encoded: bytes) -> bytes:
     ``x-ciphermq-`` headers removed. Raises `BodyRefused`.
     """
     try:
-        # This also checks the length, because some client libraries would read bytes after the last
-        # property as further frames.
+        # `_layout` also refuses bytes after the last property, which some client libraries would
+        # read as further frames.
         start, end = _layout(encoded)
         if not _OWN.search(encoded, start, end):
             return encoded
@@ -398,7 +406,8 @@ def with_reason(encoded: bytes, code: str, queue: str, max_size: int) -> bytes:
     values.pop(_EXPIRATION, None)
     values.pop(_USER_ID, None)  # RabbitMQ accepts only the id of the user who publishes
     if values.get(_REPLY_TO, b"")[1:] == _DIRECT_REPLY:
-        # RabbitMQ accepts this address only on a channel that consumes replies.
+        # Remove the direct reply address, which RabbitMQ accepts only on a channel that consumes
+        # replies.
         del values[_REPLY_TO]
     text = text_field(REASON, code) + text_field(_QUEUE, queue)
     values[_HEADERS] = _sized(text)

@@ -20,7 +20,10 @@ from ciphermq.amqp.field_table import FIXED_FIELDS
 from ciphermq.errors import UsageError
 
 DEPTH_LIMIT: Final = 32
-"""Maximum nesting of tables and arrays. Client libraries decode them by recursion."""
+"""The maximum nesting of tables and arrays in headers.
+
+Client libraries decode them by recursion, which deeper nesting could overflow.
+"""
 
 _NAMES: Final = (
     "content_type", "content_encoding", "headers", "delivery_mode", "priority", "correlation_id",
@@ -83,7 +86,8 @@ def _property(name: str, value: Any) -> bytes:
             is_number = isinstance(value, int)
             return struct.pack(">Q", value) if is_number else encode_value.timestamp(value)
         if name in _OCTETS:
-            return struct.pack("B", getattr(value, "value", value))  # pika's modes are an Enum
+            # Pika's delivery modes are an Enum.
+            return struct.pack("B", getattr(value, "value", value))
         return _short(value)
     except _UNENCODABLE as error:
         raise UsageError(f"the property {name!r} can't be sent by AMQP: {error}") from error

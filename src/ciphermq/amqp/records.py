@@ -119,7 +119,8 @@ class FolderRecords:
         if not path.exists():
             return False
         record = identity.key_record(now_ms())
-        # Check before locking, because an identity in a read-only directory can't take the lock.
+        # Check whether the record is already current before taking the lock, because an identity in
+        # a read-only directory can't take the lock.
         if record == self.record(identity.name):
             return False
         # Several workers of a proxy may renew the record at the same time. Without the lock, an

@@ -41,7 +41,8 @@ def _prepare_sqlite(connection: Any, **_: object) -> None:
     if connection.vendor != "sqlite":
         return
     query = "SELECT 1 FROM sqlite_master WHERE name = 'ciphermq_service_schema'"
-    # If the database is unusable, the application's first query reports that.
+    # Ignore database errors here. If the database is unusable, the application's first query
+    # reports that.
     with suppress(connection.Database.Error):
         if connection.connection.execute(query).fetchall():
             from ciphermq.service.sqlite import django_locking

@@ -19,7 +19,10 @@ OnAccept = Callable[[socket.socket, Address, Listener], None]
 
 
 PROXY_ACCEPTS_AT_ONCE: Final = 64
-"""Connections accepted per event loop iteration, so that a burst doesn't delay open sessions."""
+"""The most connections that a worker accepts in one iteration of its event loop.
+
+The limit keeps a burst of new clients from delaying open sessions.
+"""
 
 PROXY_ACCEPT_PAUSE: Final = 1.0
 """How long a worker accepts nothing after it has run out of descriptors."""
@@ -105,7 +108,8 @@ class Acceptor:
                 if error.errno in OUT_OF_RESOURCES:
                     self._pause(error.strerror or "no descriptors")
                     return
-                # The client has disconnected, or the network has reported an error for it.
+                # This one connection has failed, for example because its client has disconnected.
+                # Go on with the next.
                 continue
             connection.setblocking(False)
             self._on_accept(connection, (address[0], address[1]), listener)

@@ -52,8 +52,11 @@ LogSink = Literal["console", "file"]
 
 
 MAX_PROXY_ENTRIES: Final = 100_000
-"""Maximum number of backends, farms, maps, or limits of one kind. Every worker holds all of them,
-about 200 bytes each."""
+"""The most entries that the proxy's configuration may have of one kind, such as backends.
+
+The other kinds include farms, vhost mappings and limits. Every worker holds all entries, at about
+200 bytes each.
+"""
 
 
 def check_names(names: Collection[str]) -> None:
@@ -61,7 +64,8 @@ def check_names(names: Collection[str]) -> None:
     if len(names) > MAX_PROXY_ENTRIES:
         raise ProxyError(f"The proxy allows at most {MAX_PROXY_ENTRIES} entries of one kind.")
     for name in names:
-        # A listing would send control characters in a name to the user's terminal.
+        # Refuse control characters, because a command that lists the names would send them to the
+        # user's terminal.
         if not name or not name.isprintable() or len(name.encode()) > limits.MAX_PROXY_NAME:
             most = limits.MAX_PROXY_NAME
             raise ProxyError(f"A name has 1 to {most} bytes of text, unlike {name[:40]!r}.")
@@ -224,7 +228,7 @@ class Map(OneChange, frozen=True):
 
 
 class Unmap(OneChange, frozen=True):
-    """Remove a vhost's map, if any. The vhost's new sessions then go to the default target."""
+    """Remove a vhost's mapping, if any, so that its new sessions go to the default farm."""
 
     vhost: str
 

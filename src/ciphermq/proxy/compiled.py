@@ -69,8 +69,11 @@ class Answers(Protocol):
     def __call__(self) -> None: ...
 
     def progress(self) -> tuple[int, float, int, int, int, bytes | None]:
-        """Return the steps done, the time of the last step, reads, bytes read, bytes written, and
-        the StartOk frame if one has arrived."""
+        """Return how far the handshake has got.
+
+        The values are the number of steps done, the time of the last step, the number of reads, the
+        bytes read, the bytes written, and the StartOk frame if one has arrived.
+        """
 
 
 Steps = tuple[tuple[bytes | None, bytes], ...]

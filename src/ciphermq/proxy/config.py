@@ -235,7 +235,7 @@ def _table(path: tuple[str, ...], table: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _is_table(path: tuple[str, ...], key: str, value: object) -> bool:
-    """Return whether a value gets its own TOML heading. The targets of maps are written inline."""
+    """Return whether a value gets its own TOML heading. A vhost's farm or backend is inline."""
     if isinstance(value, dict):
         return path != ("maps",) and (path, key) != ((), "default")
     return isinstance(value, list) and bool(value) and isinstance(value[0], dict)

@@ -13,7 +13,7 @@ from ciphermq.proxy.session.session import ProxySession
 async def drain_sessions(
     sessions: Callable[[], Iterable[ProxySession]], emptied: asyncio.Event, drain: messages.Drain
 ) -> int:
-    """End all sessions as `drain` says; return how many had to be disconnected by force.
+    """Close all sessions with the timing in `drain`. Return how many had to be cut off.
 
     `sessions` returns the current sessions, and `emptied` is set while there are none.
     """
@@ -22,8 +22,8 @@ async def drain_sessions(
     text = f"CONNECTION_FORCED - {drain.reason}"
     for batch, pause in _spread(list(sessions()), drain.spread):
         for session in batch:
-            # Send Close 320, after which clients reconnect. If the stream just ended, many clients
-            # would report an error.
+            # Send Close 320, after which clients reconnect. If the proxy simply closed the socket,
+            # many clients would report an error.
             session.drain(text)
         if await _within(emptied, pause):
             return 0

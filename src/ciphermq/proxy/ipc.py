@@ -30,8 +30,7 @@ _NOTIFICATION, _REQUEST, _RESPONSE, _ERROR = range(4)
 _LAST, _MORE = b"\0", b"\1"
 
 PROXY_DESCRIPTORS: Final = 250
-"""Maximum number of file descriptors in one packet between the proxy's processes. Linux allows 253.
-"""
+"""The most file descriptors in one packet between the proxy's processes. Linux allows 253."""
 
 _ANCILLARY: Final = socket.CMSG_SPACE(PROXY_DESCRIPTORS * array.array("i").itemsize)
 
@@ -67,7 +66,10 @@ PROXY_PACKET: Final = 64 * limits.KIB
 """Maximum size of a packet between the proxy's processes. Linux allows 208 KiB by default."""
 
 PROXY_PACKETS_AT_ONCE: Final = 16
-"""Packets read per event loop iteration, so that a long response doesn't delay the sessions."""
+"""The most packets from another process that are read in one iteration of the event loop.
+
+The limit keeps a long message from delaying the sessions.
+"""
 
 
 class MessagePipe:

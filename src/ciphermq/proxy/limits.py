@@ -25,8 +25,10 @@ PROXY_BROKER_TIMEOUT: Final = 5.0
 """Timeout for a broker's TLS handshake, Start and Tune. The proxy then tries the next broker."""
 
 PROXY_STALL_TIMEOUT: Final = 60.0
-"""Timeout for a peer whose machine has stopped answering. AMQP heartbeats detect a dead peer
-sooner."""
+"""Timeout for a peer whose machine has stopped answering.
+
+AMQP heartbeats, if they are enabled, may detect a dead peer sooner.
+"""
 
 MAX_PROXY_FARM: Final = 1024
 """Maximum backends in a farm. The proxy may have to sort them all for each new session."""

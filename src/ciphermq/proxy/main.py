@@ -45,7 +45,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Entry point of ``ciphermq-proxy``."""
     words = sys.argv[1:] if arguments is None else list(arguments)
     if words[:1] == ["demo"]:
-        # Celery loads `ciphermq.kombu` through its entry point, and fails without it.
+        # The demo also needs the extension `kombu`: Celery loads it through its entry point, and
+        # fails without it.
         _require("ciphermq-proxy demo", *_BUILDS_ON, "kombu")
         # The demo runs as a separate program, so that the proxy needn't import the whole package.
         command = [sys.executable, "-m", "ciphermq.proxy.sealing.demo", *words[1:]]
@@ -266,7 +267,8 @@ def _milliseconds(text: str) -> int:
 
 def _duration(text: str, unit: str, *, forever: bool = False) -> float:
     if text.startswith("-") and text[1:].replace(".", "", 1).isdecimal():
-        # `_check_simple` refuses a negative value later, with amqpprox's exit status.
+        # Accept a negative value here, so that `_check_simple` can refuse it later with amqpprox's
+        # exit status.
         return float(text)
     try:
         return parse_duration(text, unit, forever=forever)
@@ -365,7 +367,8 @@ def _run(
         period=namespace.cleanup_interval / 1000,
         handover_drain=namespace.handover_drain,
         graceful_reply=200 if as_amqpprox else 320,
-        attended=before is not signal.SIG_IGN and has_terminal(),  # nohup ignores SIGHUP
+        # Under nohup, which ignores SIGHUP, the proxy must outlive its terminal.
+        attended=before is not signal.SIG_IGN and has_terminal(),
     )
 
     def ready(listeners: Sequence[Listener]) -> None:

@@ -130,7 +130,7 @@ class Drain(_Message, frozen=True):
     spread over `spread` seconds, and are disconnected `close_seconds` after the last Close.
     """
 
-    grace: float = msgspec.field(name="patience")  # the name on the wire
+    grace: float = msgspec.field(name="patience")  # `patience` is the name on the wire
     spread: float
     close_seconds: float
     reason: str

@@ -283,7 +283,7 @@ class Configuration(_Setting, frozen=True, kw_only=True):
     ingress: TlsSettings = TlsSettings()
     egress: TlsSettings = TlsSettings()
     vhosts: Mapping[str, bool] = {}
-    """Every vhost that was ever paused, and whether it is paused now."""
+    """Whether each vhost is paused. A vhost is listed once it has ever been paused or unpaused."""
     limits: Mapping[LimitKind, Limit] = {}
     auth: AuthService | None = None
     external: Mapping[str, ExternalUser] = {}
@@ -325,7 +325,10 @@ PROXY_CLIENT_TIMEOUT: Final = 10.0
 """Timeout for each step of the client's handshake, as in RabbitMQ."""
 
 PROXY_ADMISSION_TIMEOUT: Final = 10.0
-"""Timeout for admitting or refusing a session. Clients time out after 10 to 60 seconds."""
+"""Timeout for deciding whether a client is admitted.
+
+The clients themselves give up after 10 to 60 seconds.
+"""
 
 PROXY_PAUSED_HOLD: Final = 600.0
 """How long a new client may wait while its virtual host is paused.

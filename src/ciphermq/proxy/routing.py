@@ -113,7 +113,7 @@ class Router:
         return chosen + resting
 
     def connected(self, backend: Backend) -> None:
-        """Note that the backend has answered with its Start."""
+        """Mark the backend as healthy, because it has sent Connection.Start."""
         if backend.name in self.health.unhealthy:
             self.health.connected(backend.name)
 

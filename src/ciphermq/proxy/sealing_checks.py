@@ -143,8 +143,10 @@ def check_order(rules: Sequence[PublishRule]) -> None:
 
 
 def shadows(first: PublishRule, second: PublishRule) -> bool:
-    """Whether the first rule shadows the second by matching everything that it matches. The check
-    is conservative: it may miss complex cases."""
+    """Return whether the rule `first` matches every message that `second` matches.
+
+    The check is conservative: it may return False in complex cases where the answer is yes.
+    """
     if first.vhost != second.vhost or not matches(first.exchange, second.exchange):
         return False
     # A "#" in the second rule's routing key stands for any number of words, so only a "#" in the

@@ -131,8 +131,8 @@ class RoundRobin:
                 first, longest_ago = backend, last
         chosen[first.name] = self._count
         if len(chosen) > _REMEMBERED:
-            # Keep only the most recently chosen backends. A forgotten backend then counts as never
-            # chosen, so it still comes before the others.
+            # Bound the memory by keeping only the most recently chosen backends. A forgotten
+            # backend counts as never chosen, so it still comes before the remembered ones.
             newest = sorted(chosen, key=chosen.__getitem__)[-_REMEMBERED // 2 :]
             self._chosen = {name: chosen[name] for name in newest}
         others = list(backends)

@@ -64,7 +64,7 @@ _log = get_logger("proxy.worker")
 
 
 PROXY_DESCRIPTOR_RESERVE: Final = 64
-"""Descriptors that a worker reserves for listening sockets, DNS and logs."""
+"""File descriptors that a worker keeps free of sessions, for listening sockets, DNS and logs."""
 
 PROXY_LOG_BACKLOG: Final = 4 * limits.MIB
 """Bytes of log lines that a worker buffers while the supervisor doesn't read them."""
@@ -110,9 +110,9 @@ class Worker:
         # skip them.
         gc.collect()
         gc.freeze()
-        # Sessions and messages allocate many objects but few cycles. At the default threshold,
-        # garbage collection takes a twentieth of the time of a worker that only opens and closes
-        # connections, and a sixth of one that seals.
+        # Collect garbage less often, because sessions and messages allocate many objects but few
+        # cycles. At the default threshold, garbage collection takes a twentieth of a worker's time
+        # if it only opens and closes connections, and a sixth if it encrypts messages.
         gc.set_threshold(50_000)
         self._listen(begin.listeners, descriptors)
         self._watching = self._loop.create_task(
@@ -239,7 +239,7 @@ class Worker:
                 session.disconnect_graceful()
 
     def _pause_or_disconnect(self, session: ProxySession) -> None:
-        """Handle an open session whose virtual host was paused or unpaused."""
+        """Pause a session's client if its vhost is now paused, or disconnect it if unpaused."""
         if self._configuration.paused(session.vhost):
             session.pause_client()
         elif self._is_still_mapped(session):
@@ -412,8 +412,8 @@ async def _serve(descriptor: int) -> None:
 
 def main() -> None:
     """Serve until the supervisor is gone and all sessions have ended."""
-    # Ctrl-C in a terminal and SIGTERM from a service manager reach all processes. Only the
-    # supervisor acts on them.
+    # Ctrl-C in a terminal and SIGTERM from a service manager reach all processes. Ignore these
+    # signals in the worker, because only the supervisor acts on them.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     uvloop.run(_serve(int(sys.argv[1])))

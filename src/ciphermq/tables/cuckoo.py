@@ -68,7 +68,7 @@ class Cuckoo(Layout):
         """
         tags, buckets = self._tags, self._slots // _BUCKET
         came_from: dict[int, int] = dict.fromkeys(full, -1)
-        """Maps each bucket to the slot from which a record could move there."""
+        """For each bucket found so far, the slot whose record could move into that bucket."""
         for bucket in full:  # a breadth-first search: the loop appends further buckets to `full`
             first = bucket * _BUCKET
             free = self._free(first, first + _BUCKET)

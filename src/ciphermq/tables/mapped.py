@@ -133,8 +133,9 @@ class MappedFile:
             os.close(fd)
             new.unlink()
             raise
-        # Make the change counter differ from the checkpoint's copy of it, so that `open_table`
-        # refuses the file until the first checkpoint.
+        # A file counts as valid only if its change counter equals the value saved at the last
+        # checkpoint. Make them differ, so that `open_table` refuses the new file until its first
+        # checkpoint.
         made.counters[CHANGES] = 2
         return made
 
@@ -206,7 +207,8 @@ class MappedFile:
         counters[_CONTENTS] = crc32(self._view[HEADER:])
         self.map[_NOTE:HEADER] = (_U32.pack(len(note)) + note).ljust(HEADER - _NOTE, b"\0")
         self.map[HEADER - CRC : HEADER] = _U32.pack(self._header_crc())
-        # The order of the writes doesn't matter: only a complete file matches its checksums.
+        # One sync is enough, in whatever order the pages are written: a partly written file fails
+        # its checksums, and is refused.
         system.sync_data(self._fd)
 
     def last_checkpoint(self) -> bytes:

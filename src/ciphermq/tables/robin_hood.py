@@ -61,7 +61,8 @@ class RobinHood(Layout):
 
     @staticmethod
     def sizes(slots: int) -> tuple[int, int]:
-        # The last `_WINDOW` slots stay empty, so that every search ends.
+        # Add `_WINDOW` slots at the end that always stay empty. A search stops at an empty slot, so
+        # it can't run past the end.
         return slots, min(slots, _TAIL) + _WINDOW
 
     def find(self, digest: bytes, key: bytes) -> int:

@@ -1,4 +1,4 @@
-"""`HashTable` for the process that writes to a table, `TableReader` for others."""
+"""Creates and opens hash tables: `HashTable` for the writing process, `TableReader` for readers."""
 
 from __future__ import annotations
 
@@ -441,8 +441,8 @@ class TableReader(_Table):
         while True:
             secret = self._file.shape.secret
             found = [self._consistently(partial(self._find, *each)) for each in self._hashed(keys)]
-            # If the table was created again meanwhile, it has a new secret, and the keys must be
-            # hashed again.
+            # If the writer has replaced the table meanwhile, the new table hashes with another
+            # secret. The look-ups are then repeated with new hashes.
             if self._file.shape.secret == secret:
                 return found
 

@@ -30,7 +30,7 @@ _OWN_REQUEST: Final = 0
 _KEEPALIVE_PING: Final = b"".join(encode(Ping(request=_OWN_REQUEST)))
 
 _BLOCKED_AFTER: Final = 0.25
-"""An event loop counts as blocked if it is late by this fraction of the heartbeat interval."""
+"""How late the event loop may be, in heartbeat intervals, before it counts as blocked."""
 
 _HANDLED_HERE: Final = frozenset({Ping, Ok, Hello, Close, Error})
 _MAX_REASON: Final = 4096

@@ -253,7 +253,8 @@ class PendingHandshakes:
         self._forget(pending)
         if not pending.displaced and pending.connection is not None:
             # If the handshake timed out before the transport was attached, TLS has seen no bytes.
-            # The peer then looks like a port probe, although it has sent a ClientHello.
+            # The peer then looks like a port check, although it has sent a ClientHello. So don't
+            # count an aborted connection as a port check.
             probed = pending.connection.probed and not pending.aborted
             self._acceptor.failed(pending.peer, error, probed=probed)
 

@@ -129,7 +129,8 @@ class TcpListener:
             return
         self.counters.add("accepted")
         sock.setblocking(False)
-        # macOS refuses to set options once the peer has reset the connection.
+        # Ignore errors, because macOS refuses to set options once the peer has reset the
+        # connection.
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             _keep_alive(sock)
@@ -153,7 +154,8 @@ class TcpListener:
 
     def _try_again(self) -> None:
         self._accepting(True)
-        # Accept once even if no peer is waiting any more, because that clears `accept_failure`.
+        # Try to accept once even if no peer is waiting any more. That clears `accept_failure`,
+        # which would otherwise go on reporting that the server can't accept connections.
         self._accept()
 
 

@@ -8,8 +8,9 @@ from typing import Final
 from ciphermq._common import limits
 
 FRAME_TIMEOUT: Final = 60.0
-"""The maximum time from a frame's first byte to its last. It disconnects a peer that trickles data,
-for example one byte a second.
+"""The most seconds from a frame's first byte to its last.
+
+The limit disconnects a peer that trickles data, for example one byte a second.
 """
 
 HEARTBEAT: Final = 20.0  # limit
@@ -18,8 +19,10 @@ long, it closes the connection.
 """
 
 WRITE_STALL_TIMEOUT: Final = 60.0
-"""A peer that reads nothing for this long is disconnected, and its deliveries return to their
-queues."""
+"""Seconds after which a peer that reads nothing is disconnected.
+
+The broker then requeues the messages that it had delivered to that peer.
+"""
 
 WRITE_HIGH_WATER: Final = 4 * limits.MIB  # limit
 """The broker sends no more deliveries on a connection that has more unsent bytes than this.

@@ -182,7 +182,7 @@ def _explain_ssl_error(error: ssl.SSLError, peer: Role) -> str:
     if alert := _alert(error):
         said = f"{who} {_ALERTS.get(alert, f'sent the alert {alert.lower()}')}"
         if alert == "BAD_CERTIFICATE" and peer is Role.CLIENT:
-            # Clients check the server's name, and send the same alert if it doesn't match.
+            # A client also sends this alert if the server's certificate is for another host name.
             said += ", or for another name than it connected to"
         return said + where_to_look(peer) if alert in _UNEXPLAINED else said
     if _is_damaged(error):

@@ -73,7 +73,7 @@ class TlsPump:
             server_hostname=server_name,
         )
         self.outgoing: Callable[[], bytes] = self._outgoing.read
-        """A function that takes and returns the bytes that must be sent to the network now."""
+        """A function that removes and returns the encrypted bytes that must be sent now."""
         self._start = b""
         self.unread = NOTHING
         """Bytes from the network, of any size, that `fill` is to decrypt.

@@ -95,7 +95,7 @@ class AdmissionController:
         self.sealing: SealingService | None = None
         """The service that encrypts and decrypts messages, or None if that is not configured."""
         self._logs_clients = False
-        """Whether the log level calls for a line about each client."""
+        """Whether the log level is high enough to log a line for each new client."""
         self.update(configuration)
 
     def update(self, configuration: Configuration) -> None:
@@ -118,10 +118,10 @@ class AdmissionController:
         number: int,
         held: Callable[[], AbstractContextManager[None]],
     ) -> Admission:
-        """Admit a client, or raise `Refusal`. Call `release` with the same session `number` when
-        the session ends.
+        """Admit a client, or raise `Refusal`.
 
-        While the virtual host is paused the client waits, within ``with held():``. Cancel the call
+        Call `release` with the same session `number` when the session ends. If the virtual host is
+        paused, this method waits, inside the context manager that `held` returns. Cancel the call
         if the client disconnects.
         """
         vhost = request.vhost

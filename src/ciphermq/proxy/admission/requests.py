@@ -44,7 +44,10 @@ class ConnectionRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Admission:
-    """The result for an admitted client. Fields that are not None replace what the client sent."""
+    """The settings for a client that has been admitted.
+
+    If `mechanism` or `credentials` is set, it replaces what the client sent in its login.
+    """
 
     mechanism: str | None = None
     credentials: Credentials | None = field(default=None, repr=False)

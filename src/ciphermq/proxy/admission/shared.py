@@ -39,7 +39,10 @@ _FORMAT: Final = 1
 """The version of the two formats below. After an upgrade, a restarted worker may run newer code
 than the others, and must not read a format that it doesn't know."""
 _HEALTH: Final = Struct("=255sQIdd64s")
-"""An entry of the health table: the backend's name, its event counter, and its failure record."""
+"""The layout of an entry in the shared table of backend health.
+
+It has the backend's name, a count of its health changes, and the details of its failures.
+"""
 _SESSIONS: Final = Struct("=255sI")
 """An entry of the sessions table: the backend's name, and its number of sessions."""
 _WITHOUT_COUNTS: Final = frozenset({"round-robin", "client-hash"})
@@ -104,7 +107,8 @@ class SharedTable:
         if former is not None:
             former.close()
         try:
-            # The event loop must not wait for a worker that was stopped while it was writing.
+            # Open the table with no wait for unfinished writes. The other worker may have been
+            # stopped in the middle of a write, and this event loop must not block.
             reader = read_table(path, patience=0.0)
         except (FileNotFoundError, TableError):
             return
@@ -123,7 +127,7 @@ class SharedTable:
 def _has_writer(table: TableReader) -> bool:
     try:
         return table.has_writer
-    # The table has just been replaced, and its file deleted.
+    # The table has just been replaced and its file deleted, so treat it as having no writer.
     except (FileNotFoundError, TableError):
         return False
 
@@ -268,7 +272,10 @@ class SharedRouter(Router):
             self._tables[1].put(named, _SESSIONS.pack(named, self._own[name]))
 
     def remove(self) -> None:
-        """Delete this worker's files, because it is about to end. The open tables stay writable."""
+        """Delete this worker's shared tables from the file system, because the worker is ending.
+
+        The open tables stay writable.
+        """
         for table in self._tables:
             table.path.unlink(missing_ok=True)
         with contextlib.suppress(OSError):  # this fails while other workers still have files there
@@ -276,7 +283,7 @@ class SharedRouter(Router):
 
 
 def _counts(configuration: Configuration) -> bool:
-    """Whether any farm needs the numbers of sessions."""
+    """Return whether any farm chooses its backends by their numbers of sessions."""
     return any(farm.selector not in _WITHOUT_COUNTS for farm in configuration.farms.values())
 
 

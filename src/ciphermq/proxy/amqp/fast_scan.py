@@ -167,7 +167,8 @@ class FrameShape:
 
     def _step(self, data: Data, at: int, size: int) -> tuple[int, int]:
         """Skip messages one by one; return the new offset and the number of messages."""
-        if not at:  # the check needs the previous frame's end byte, which was in another chunk
+        # At offset 0 the previous frame's end byte, which the check needs, is not in `data`.
+        if not at:
             return at, 0
         unpack, bodies, first, second = self._unpack, _BODIES, self._first, self._second
         ahead, met = self._before, self._sizes.add
@@ -202,7 +203,10 @@ The sizes are tried one after another, so with more of them the expression would
 `_step`. Compiling also takes up to 8 ms, during which all sessions of the worker wait.
 """
 _PAYS: Final = 300
-"""Compiling a regular expression pays off after this many messages per body size."""
+"""How many messages of each body size it takes before a regular expression is compiled.
+
+With fewer messages, compiling would cost more time than it saves.
+"""
 
 
 @lru_cache(64)
@@ -223,8 +227,10 @@ def _messages(method: bytes, header: bytes, bodies: frozenset[int]) -> re.Patter
 
 
 def _payload(head: bytes) -> bytes:
-    """Return a pattern for a frame's payload. It is possessive, so that no backtracking state is
-    stored."""
+    """Return a regular expression that skips the payload of the frame with the header `head`.
+
+    The quantifier is possessive, so that no backtracking state is stored.
+    """
     return b".{%d}+" % int.from_bytes(head[3:7], "big")
 
 

@@ -67,7 +67,7 @@ class Frame(msgspec.Struct, frozen=True):
 
     @property
     def method(self) -> tuple[int, int]:
-        """Class and method number; (0, 0) if it is no method frame or too short for one."""
+        """The frame's class and method numbers, or (0, 0) if it holds no complete method id."""
         if self.type != METHOD or len(self.raw) < 12:
             return 0, 0
         return int.from_bytes(self.raw[7:9], "big"), int.from_bytes(self.raw[9:11], "big")
@@ -122,10 +122,10 @@ class FrameReader:
 
 
 class Fragmenter:
-    """Splits body frames in a byte stream so that they fit the reader's frame-max.
+    """Splits the body frames in a byte stream so that they fit the receiving peer's frame-max.
 
     Only a body may span several frames (section 4.2.6.2). Oversized method and header frames pass
-    unchanged, and the reader decides whether to accept them.
+    unchanged, and the peer decides whether to accept them.
     """
 
     __slots__ = ("_cut", "_fragment", "_head", "_most", "_plain")

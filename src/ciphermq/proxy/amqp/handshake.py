@@ -45,7 +45,8 @@ class HandshakeState(StrEnum):
     """The proxy has sent Close."""
     CLOSED = "nothing: the connection is closed"
 
-    # Enum's own `__hash__` is written in Python, and too slow for the frequent lookups.
+    # Use a faster hash. Enum's own `__hash__` is written in Python, and too slow for the frequent
+    # lookups.
     __hash__ = str.__hash__
 
 
@@ -69,7 +70,8 @@ class ConnectionMethod(Enum):
     UPDATE_SECRET = 70
     UPDATE_SECRET_OK = 71
 
-    # Enum's own `__hash__` is written in Python, and too slow for the frequent lookups.
+    # Use a faster hash. Enum's own `__hash__` is written in Python, and too slow for the frequent
+    # lookups.
     __hash__ = object.__hash__
 
 
@@ -220,7 +222,8 @@ class Handshake(FrameReader):
             if on_connection and (found := _ALLOWED[self.state].get(frame.raw[7:11])):
                 method, self.state = found
                 return Step(method, frame.raw)
-            # Frames that the peer sent before it saw our Close are discarded (section 4.2.3).
+            # Skip heartbeats. After we have sent Close, also discard the frames that the peer sent
+            # before it saw that Close (AMQP 0.9.1, section 4.2.3).
             heartbeat = frame.type == HEARTBEAT and not frame.channel
             if not heartbeat and self.state is not _CLOSING:
                 raise self._refusal(frame, _METHODS.get(frame.raw[7:11]) if on_connection else None)

@@ -48,7 +48,7 @@ def _seconds(name: str, word: str) -> float:
 
 def _age(name: str, word: str) -> int:
     value = _quantity(name, word, parse_duration)
-    # Refuse fractions: half a second would become 0, which means "no limit".
+    # Refuse fractions of a second. Half a second would be cut to 0, which means "no limit".
     if value == int(value) <= limits.MAX_PROXY_LIMIT:
         return int(value)
     raise ProxyError(f"{name} must be 0 to {limits.MAX_PROXY_LIMIT} whole seconds, not '{word}'.")

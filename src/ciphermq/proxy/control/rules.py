@@ -150,8 +150,10 @@ def rule(usage: str, said: str | None = None) -> Callable[[_Do], _Do]:
 
 
 def stream(usage: str) -> Callable[[_Stream], _Stream]:
-    """Return a decorator that registers an async generator of (proxy, call, as_json) as a command.
-    The command streams its answer until the client disconnects.
+    """Return a decorator that registers an async generator as the control command `usage`.
+
+    The generator takes the proxy, the parsed command, and whether to answer in JSON. It streams its
+    answer until the client disconnects.
     """
 
     def add(do: _Stream) -> _Stream:

@@ -1,4 +1,4 @@
-"""The commands VHOST, SESSION, CONN, STAT, METRICS, LOG, CONFIG and others: the running proxy."""
+"""The control commands that watch and operate a running proxy, such as VHOST, STAT and CONFIG."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def unpause_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
 @rule("VHOST FORCE_DISCONNECT vhost", "Cut a vhost's sessions at both ends")
 @rule("VHOST BACKEND_DISCONNECT vhost", "Cut a vhost's sessions from their brokers")
 async def disconnect_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """BACKEND_DISCONNECT sends the clients a Close."""
+    """BACKEND_DISCONNECT also sends each client a Close, which FORCE_DISCONNECT doesn't."""
     acts: dict[str, VhostAct] = {
         "BACKEND_DISCONNECT": "backend_disconnect",
         "FORCE_DISCONNECT": "force_disconnect",

@@ -62,7 +62,7 @@ async def set_strict(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 @asynccontextmanager
 async def _failing_closed(proxy: ControlledProxy, vhost: str) -> AsyncIterator[None]:
-    """Block publishing in a virtual host if its first sealing rule is refused.
+    """If adding a vhost's first encryption rule fails, block all publishing in that vhost.
 
     The remaining commands of a pasted set-up script still run after an error, so the virtual host
     would otherwise carry unencrypted messages.
@@ -115,7 +115,8 @@ async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
 
 def _check_receivers(receivers: tuple[str, ...]) -> None:
-    from ciphermq.protocol.envelope import check_header_size  # imported late: see `_check`
+    # Import here, so that a proxy that encrypts nothing doesn't load this code.
+    from ciphermq.protocol.envelope import check_header_size
 
     if len(receivers) > limits.MAX_RECEIVERS:
         raise ProxyError(f"A rule has {limits.MAX_RECEIVERS} receivers at most: use a group.")

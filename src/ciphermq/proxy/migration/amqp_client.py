@@ -300,7 +300,8 @@ class AmqpClient(asyncio.Protocol):
         self._write(pamqp.frame.marshal(method, channel))
 
     def _write(self, data: bytes) -> None:
-        # After a failed write, the transport is closing although `connection_lost` has not run yet.
+        # Check `is_closing` too: after a failed write, the transport is closing although
+        # `connection_lost` has not run yet.
         if self._transport is None or self.failure is not None or self._transport.is_closing():
             return
         self._transport.write(data)
@@ -313,8 +314,8 @@ class AmqpClient(asyncio.Protocol):
         try:
             answer: Any = await waiting
         finally:
-            # If this call was cancelled, the next request may already have begun. Leave its future
-            # in place.
+            # If this call was cancelled, the next request may already have stored its own future in
+            # `_answer`. Don't remove that future.
             if self._answer is waiting:
                 self._answer = None
         found: Method = answer

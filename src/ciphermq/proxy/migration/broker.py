@@ -25,8 +25,9 @@ _NOT_FOUND = 404
 _POLL = 0.1
 _FEW_USERS = 50
 _CUT_TIMEOUT = 8.0
-"""Timeout for making the broker close a connection. The API can close only connections that it
-lists, and its list may be 5 s old.
+"""How long to keep asking the broker's management API to close a connection.
+
+The API can close only connections that it lists, and its list may be 5 s old.
 """
 
 

@@ -115,8 +115,10 @@ async def free_capacity(
     settled: Callable[[], bool],
     proceed: Callable[[], None],
 ) -> AsyncIterator[QueueCapacity]:
-    """Yield a `QueueCapacity` that frees capacity in the target's queue until the context exits.
-    `link` is the connection that it uses, and `before` the queue's initial number of messages.
+    """Let the target's queue be filled beyond its length limit while this context is active.
+
+    The `QueueCapacity` that is yielded makes room by fetching messages over `link`. They are
+    requeued at the end. `before` is the queue's initial number of messages.
     """
     capacity = QueueCapacity(link, queue, before)
     if queue.quorum_there:

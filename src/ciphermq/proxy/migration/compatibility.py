@@ -133,7 +133,8 @@ def quorum_queue(queue: Json) -> Json:
 def mirrored(wanted: Definitions) -> list[str]:
     """Return the queues that are mirrored by a policy and can become quorum queues.
 
-    Policies are matched here, since the API's effective policies may be some seconds old.
+    This function matches the policies' patterns itself, because the management API's report of each
+    queue's policy may be some seconds old.
     """
     policies = [each for each in wanted.policies.values() if each.get("apply-to") != "exchanges"]
     found = []
@@ -155,7 +156,7 @@ def _matches(pattern: str, name: str) -> bool:
 
 
 def shapes(things: Iterable[Json], by: Callable[[Json], object]) -> dict[str, list[Json]]:
-    """Group definitions by the result of `by`, which ignores their names."""
+    """Group definitions by the result of `by`, which should ignore their names."""
     found: dict[str, list[Json]] = {}
     for each in things:
         found.setdefault(repr(by(each)), []).append(each)

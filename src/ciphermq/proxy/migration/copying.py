@@ -36,8 +36,8 @@ async def copy_vhost(
     like = await source.api.ask("GET", "vhosts", vhost) or {}
     if there is None or await target.api.other_queue_type(vhost, like):
         await target.api.make_vhost(vhost, like)
-    # An older RabbitMQ doesn't change a vhost's default queue type. If the default still differs,
-    # each queue's definition must name its type.
+    # An older RabbitMQ can't change an existing vhost's default queue type. So if the target's
+    # default still differs from the source's, each queue's definition must name its type.
     say_type = await target.api.other_queue_type(vhost, like)
     there = there or Definitions()
     difference = compare(fit(wanted, changes), there)
@@ -108,9 +108,10 @@ async def _copy_users(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
 
 
 async def _delete(vhost: str, target: MoveEnd, extra: Definitions) -> None:
-    """Delete the `extra` definitions, which only the target has. A queue is deleted only if it is
-    empty and has no consumers. A stream need not be empty, because it keeps the messages that were
-    read.
+    """Delete the `extra` definitions, which only the target has.
+
+    A queue is deleted only if it is empty and has no consumers. A stream need not be empty, because
+    it keeps the messages that were read.
     """
     api = target.api
     for binding in extra.bindings.values():

@@ -259,8 +259,9 @@ def length_limit(queue: Json, bound: str = "max-length") -> int | None:
 def too_full(queue: Json, ready: int) -> str:
     """Return a description of the problem if the queue is too full to move, or else "".
 
-    A queue is too full if it exceeds its length limit and drops requeued messages, because the
-    target's queue then can't be filled that far. `ready` excludes unacknowledged messages.
+    The move fills a queue beyond its length limit by fetching messages and requeuing them. So a
+    queue is too full if it exceeds that limit and also drops requeued messages. `ready` excludes
+    unacknowledged messages.
     """
     if keeps_requeued(queue):
         return ""

@@ -37,7 +37,7 @@ One consumes, one publishes or makes room in a full queue, and one counts messag
 _LATE = 8.0
 _POLL_INTERVAL = 0.5
 _SMALL = 1 << 20
-"""Every broker accepts a message of this size, whatever its settings."""
+"""A message size that every broker is assumed to accept, so that it needs no test."""
 
 
 async def examine(
@@ -162,7 +162,7 @@ class TrialResult:
     refused: list[tuple[str, Json, str]] = field(default_factory=list)
     """The kind, the definition and the reason, for each definition that the target refuses."""
     odd: list[str] = field(default_factory=list)
-    """Descriptions of bindings that would match different messages at the target."""
+    """Descriptions of bindings that might not match the same messages at the target."""
     largest: int | None = None
     """The target's maximum message size in bytes, or None if it is unknown or was not probed."""
 
@@ -170,10 +170,10 @@ class TrialResult:
 async def try_out(
     target: MoveEnd, vhost: str, like: Json, missing: Definitions, *, large: bool
 ) -> TrialResult:
-    """Create one sample of each kind of definition that the target lacks. With `large`, also probe
-    its maximum message size.
+    """Test the `missing` definitions in a scratch virtual host at the target.
 
-    Raises TransportError when the target can't be reached over AMQP.
+    Of similar definitions, only one is created. With `large`, also find the target's maximum
+    message size. Raises `TransportError` if the target can't be reached over AMQP.
     """
     found = TrialResult()
     async with scratch(target, vhost, like) as name:

@@ -35,7 +35,7 @@ class _Renewed:
 
 
 class QueueRenewal:
-    """Periodically declares one broker's expiring queues, from `watch` until `close`."""
+    """Keeps a broker's `x-expires` queues alive by declaring them, from `watch` until `close`."""
 
     def __init__(self, broker: MoveEnd, vhost: str) -> None:
         self._broker = broker
@@ -110,7 +110,8 @@ class QueueRenewal:
                     del self._queues[name]
                     self.gone.add(name)
                 except asyncio.CancelledError:
-                    # The cancelled request's answer would be mistaken for the next one's.
+                    # Drop the connection, because the answer to the cancelled request would be
+                    # mistaken for the answer to the next one.
                     self._link.abort()
                     raise
                 each.due = began + each.every

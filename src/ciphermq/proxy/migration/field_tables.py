@@ -39,7 +39,7 @@ _FRACTIONS: Final = {"double": ("d", ">d"), "float": ("f", ">f")}
 
 
 def is_plain(arguments: dict[str, Any]) -> bool:
-    """Whether the API can reproduce a binding with these arguments exactly."""
+    """Return whether the management API can copy a binding with these arguments exactly."""
     return all(
         isinstance(value, bool)
         or (isinstance(value, str) and value != "undefined" and not value.startswith(_NOT_TEXT))
@@ -48,10 +48,10 @@ def is_plain(arguments: dict[str, Any]) -> bool:
 
 
 def possible(arguments: dict[str, Any]) -> Iterator[Table]:
-    """Yield the typed tables that the API would report as `arguments`, the likeliest first.
+    """Yield the field tables that the management API would report as the JSON `arguments`.
 
-    Most applications use one type for all their numbers, so such tables come first. At most `_MOST`
-    tables are yielded.
+    The likeliest come first. Most applications use one type for all their numbers, so those are the
+    tables with a single number type. At most `_MOST` tables are yielded.
     """
     names = sorted(arguments, key=str.encode)
     choices = [list(_possible(arguments[name])) for name in names]

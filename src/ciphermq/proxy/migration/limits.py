@@ -8,7 +8,10 @@ MOVE_CONNECT_TIMEOUT: Final = 30.0
 """Timeout for connecting to a broker, which may still be starting."""
 
 MOVE_ANSWER_TIMEOUT: Final = 60.0
-"""Timeout for one answer from a management API or the proxy. Importing 10,000 queues takes 20 s."""
+"""Timeout for one answer from a RabbitMQ management API or from the proxy.
+
+It is long because importing 10,000 queues takes 20 s.
+"""
 
 MOVE_PREFETCH: Final = 1000
 """The most messages of one queue that are on their way from the source to the target.

@@ -314,8 +314,10 @@ class _Command:
             await self._move(mover, act)
 
     def _brokers(self, record: MoveRecord, logins: list[ManagementLogin]) -> list[MoveEnd]:
-        """Return the record's source and target brokers. Logins are matched by URL, because the
-        record may have source and target the other way round from the arguments.
+        """Return the source and target brokers of the move in `record`, with their passwords.
+
+        Logins are matched by URL, because the record may have source and target the other way round
+        from the command's arguments.
         """
         tls, found = trust(self._args.ca), []
         for side in (record.source, record.target):

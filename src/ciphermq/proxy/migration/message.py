@@ -73,8 +73,8 @@ class MovedMessage(NamedTuple):
     def user_id(self) -> str | None:
         """The validated user id, if the message has one. Raises `AmqpFault` (502).
 
-        The properties before it are skipped, not decoded: pamqp refuses many that RabbitMQ accepts,
-        such as a correlation id that is not UTF-8.
+        The properties before the user id are skipped, not decoded, because pamqp refuses many
+        values that RabbitMQ accepts, such as a correlation id that is not UTF-8.
         """
         flags, at = self._flags, _FLAGS_AT + 2
         if not flags & _USER_ID:
@@ -136,8 +136,8 @@ class MovedMessage(NamedTuple):
         except (ValueError, AmqpFault):
             raise MoveError(_NOT_WRAPPED) from None
         header = rest[at:]
-        # Check that the original header has the wrapper's body size. Otherwise the target would
-        # take the next message's frames as part of this message.
+        # The restored content header must announce the same body size as the message that carried
+        # it. Otherwise the target would take the next message's frames as part of this message.
         if len(header) < _FLAGS_AT + 2 or header[:_FLAGS_AT] != self.header[:_FLAGS_AT]:
             raise MoveError(_NOT_WRAPPED)
         body = self.frames[len(self.header) + FRAME_OVERHEAD :]

@@ -95,7 +95,7 @@ class DrainHelpers:
     holder: Callable[[], Awaitable[AmqpClient]]
     """Open one more connection to the target."""
     cut: Callable[[AmqpClient], Awaitable[None]]
-    """Make the target close a connection, so that it never reads what is still in its buffer."""
+    """Make the target broker close a connection, so that it discards publishes it hasn't read."""
     release: Callable[[str, AmqpClient], Awaitable[None]]
     """End the consumer that keeps a queue alive, if it would keep messages from this connection."""
     leave: Callable[[str], Awaitable[AmqpClient]] | None = None

@@ -93,7 +93,7 @@ class Mover:
         self._expiring: dict[str, float] = {}
         """The queues that expire when unused, with their expiry times in seconds."""
         self._interrupted = False
-        """Whether the user interrupted the final steps, which are completed regardless."""
+        """Whether the user pressed Ctrl-C or sent a signal during steps that finish regardless."""
         self._expiry_at_risk = False
         """Whether an interrupted move could not save the messages of queues that will expire."""
         self._config_file_was_current: bool | None = None
@@ -310,7 +310,8 @@ class Mover:
         if self.record.step == "prepared":
             self.record.consumed = await self._consumed()
         for broker in (self._source, self._target):
-            # Detect a refused connection before the clients are paused.
+            # Connect once, so that a broker that refuses us is noticed before the clients are
+            # paused.
             link = await broker.link(self.vhost)
             await link.close()
         lost = await self._watch(self._source)
@@ -386,7 +387,7 @@ class Mover:
                 )
 
     async def _consumed(self) -> set[str]:
-        """Return the expiring queues that have a consumer and would expire soon without it."""
+        """Return the queues that have a client's consumer, and would soon expire without one."""
         guard = self._keep_alives[self._source]
         soon = {
             name: int(guard.has_consumer(name))
@@ -414,7 +415,8 @@ class Mover:
         unacknowledged messages are requeued."""
         listed = [each for each in await self._source.api.queues(self.vhost) if is_movable(each)]
         counts = await self._source.counts(self.vhost, [each["name"] for each in listed])
-        # Ignore the API's counts, which are some seconds old.
+        # Use only the counts from AMQP. Zero the management API's counts, which are some seconds
+        # old.
         late = {"messages": 0, "message_bytes": 0}
         found = (too_full(each | late, counts[each["name"]]) for each in listed)
         if texts := [each for each in found if each]:
@@ -478,7 +480,10 @@ class Mover:
                 self._records.write(self.record)
 
     async def _watch(self, broker: MoveEnd) -> list[str]:
-        """Add keep-alive consumers to auto-delete queues; return the queues that refuse one."""
+        """Add a consumer to each auto-delete queue, so that it survives the clients' departure.
+
+        Return the queues that refuse the consumer.
+        """
         listed = await broker.api.queues(self.vhost)
         names = [each["name"] for each in listed if each["auto_delete"] and is_movable(each)]
         return await self._keep_alives[broker].watch(broker, self.vhost, names)

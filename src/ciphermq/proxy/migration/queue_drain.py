@@ -61,7 +61,11 @@ _STUCK: Final = 1.0
 _NO_QUEUE: Final = b"ciphermq.move."
 """A routing key that matches no queue."""
 _LARGE: Final = 1 << 20
-"""Messages above this size are sent alone, because a broker may be configured to refuse them."""
+"""Messages above this many bytes are published one at a time.
+
+A broker may close the channel because a message is too large. If that message was sent alone, no
+other message is left unconfirmed.
+"""
 _TOO_LARGE: Final = 406
 _REDELIVERY_PREFETCH: Final = 5
 """The prefetch count for messages that have already been redelivered.
@@ -233,8 +237,10 @@ class QueueDrain:
 
     @contextlib.asynccontextmanager
     async def _capacity_for(self, count: int) -> AsyncIterator[None]:
-        """If the target's queue would refuse some of `count` messages, keep freeing capacity in it
-        while this context is active.
+        """Keep making room in the target's queue while this context is active, if necessary.
+
+        It is necessary if the queue has a limit in bytes, or if `count` messages exceed its length
+        limit.
         """
         queue = self._queue
         cramped = queue.capacity_bytes is not None or (

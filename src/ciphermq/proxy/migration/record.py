@@ -64,7 +64,10 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     target: Side
     step: Step = "prepared"
     granted: set[str] = msgspec.field(default_factory=set)
-    """Management APIs (by URL) where the move has given its user permissions for the vhost."""
+    """The brokers (by management URL) at which the move has given its own user permissions.
+
+    These permissions for the vhost are revoked when the move ends.
+    """
     changes: Changes = msgspec.field(default_factory=Changes)
     """Definitions that are changed for the target, because it refuses the source's."""
 
@@ -78,7 +81,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     """The source's definitions of queues that expire when unused. An interrupted move has to
     recreate them."""
     consumed: set[str] = msgspec.field(default_factory=set)
-    """The expiring queues that had a consumer and would expire soon without one."""
+    """The queues that had a client's consumer before the move, and expire soon without one."""
 
     back: bool = False
     """Whether this move reverses an earlier, completed one."""
@@ -94,7 +97,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
 
     @property
     def home(self) -> Side:
-        """Where the vhost is when the move is finished."""
+        """The backend or farm that serves the vhost once the move is finished or undone."""
         return self.source if self.step == "undone" else self.target
 
     def inverted(self) -> MoveRecord:

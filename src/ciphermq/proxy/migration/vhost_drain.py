@@ -102,9 +102,9 @@ async def drain_vhost(
         full = [each for each in queues if counts[each["name"]] or each["name"] in guard.holding]
         if not full:
             return moved
-        # Begin with auto-delete queues, which exist only as long as our keep-alive consumer does.
-        # Then take the fullest queue, because it takes longest and the others can be drained in
-        # parallel.
+        # Begin with auto-delete queues, which exist only while the move's own consumer keeps them
+        # alive. Then take the fullest queue first, because it takes longest and the others can be
+        # moved meanwhile.
         full.sort(key=lambda queue: (not queue["auto_delete"], -counts[queue["name"]]))
         there = {each["name"]: each for each in await target.api.queues(vhost)}
         todo = deque(
@@ -192,8 +192,10 @@ async def set_aside(
 
 
 MOVE_QUEUES_AT_ONCE: Final = 8
-"""Queues that are moved concurrently. RabbitMQ has one process for each queue, so this keeps eight
-cores busy on either side."""
+"""How many queues are moved concurrently.
+
+RabbitMQ has one process for each queue, so this keeps eight cores busy at each broker.
+"""
 
 
 async def _move(work: _Work, total: int, progress: ProgressLines) -> int:

@@ -57,7 +57,10 @@ class ChannelAcks:
         self._dirty = False
         """Whether the client has published or acknowledged in the present transaction."""
         self._uncommitted: list[bytes] = []
-        """The proxy's own acknowledgements in the client's current transaction."""
+        """The proxy's own acks that have joined the client's current transaction.
+
+        They must be sent again if the client rolls back.
+        """
         self._commits: deque[bool] = deque()
         """For each unanswered Commit, whether the client (and not the proxy) sent it."""
 

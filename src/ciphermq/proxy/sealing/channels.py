@@ -68,7 +68,7 @@ class SealedChannel:
 
 
 class Channels:
-    """The channels of one connection."""
+    """The state of all channels of one connection, which both directions share."""
 
     def __init__(
         self,

@@ -65,7 +65,7 @@ class BrokerStream(FrameStream):
     """Handles the frames that the broker sends, and decrypts the messages among them."""
 
     def __init__(self, channels: Channels, frame_max: int) -> None:
-        """`frame_max` is the frame size that the client has agreed to."""
+        """Start reading the broker's frames. `frame_max` is the size that the client agreed to."""
         super().__init__(channels.to_client)
         self.work: Callable[[], object] | None = None
         """A blocking function that must run before the waiting message can be decrypted.
@@ -128,8 +128,8 @@ class BrokerStream(FrameStream):
 
     def _consumed(self, number: int, payload: bytes) -> bytes | None:
         consumes = self._channels[number].consumes
-        # Client libraries route deliveries by the tag in ConsumeOk. So the broker must not
-        # substitute another consumer's tag.
+        # Client libraries route deliveries by the tag in ConsumeOk. So check that the broker
+        # confirms the requested tag, and doesn't substitute another consumer's.
         if not consumes or consumes.popleft() != frames.short(payload, 4)[0]:
             return self._close_for_broker_fault(number, "the broker has named another consumer")
         return None
@@ -251,7 +251,7 @@ class BrokerStream(FrameStream):
         known: KnownKey,
         opened: OpenedEncoded,
     ) -> None:
-        """Let further deliveries that resemble this one take the fast path (see `note_message`)."""
+        """Switch to `DeliveryFastPath` if this delivery resembles the previous one."""
         payload, at, consumer = message.payload, message.route_at, message.consumer
         if consumer is None or not opened.route == message.route == payload[at:]:
             return
@@ -323,7 +323,7 @@ class BrokerStream(FrameStream):
     def _move_to_refused_queue(
         self, number: int, message: _Delivery, rule: QueueRule, refusal: BatchError
     ) -> None:
-        """Move a message that can't be opened into the queue for refused ones."""
+        """Withhold a message that fails verification, and move it to the refused queue."""
         rule.note_refused(refusal)
         channel, consumer = self._channels[number], message.consumer
         assert consumer is not None  # noqa: S101 - a Return has no rule

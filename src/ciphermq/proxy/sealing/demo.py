@@ -203,7 +203,7 @@ def _directory() -> Iterator[Path]:
 
 
 def run(*, as_json: bool, hold: bool) -> bool:
-    """Run the demo; return whether RabbitMQ could read nothing and the result came."""
+    """Run the demo. Return whether the task's result arrived and RabbitMQ could read nothing."""
 
     def say(text: str) -> None:
         if not as_json:

@@ -215,8 +215,9 @@ class DeliveryFastPath:
         )
 
     def _fits(self, data: bytes, at: int) -> bool:
-        """Return whether the message differs from the last one only in its size, and adapt to that
-        size.
+        """Adapt the expected bytes to the body size of the message at `at`, if that size is new.
+
+        Return whether the message then matches.
         """
         size_at = at + len(self._before_size)
         size = int.from_bytes(data[size_at : size_at + 8], "big")

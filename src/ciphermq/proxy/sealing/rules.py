@@ -87,8 +87,9 @@ class QueueRule:
             )
 
     def try_again(self) -> None:
-        """Retry the message that stopped a consumer. Raises the errors of `AmqpOpener.learn` if
-        this machine still can't verify it.
+        """Try again to verify the message at which a fault of this machine stopped a consumer.
+
+        Raises the errors of `AmqpOpener.learn` if the fault remains.
         """
         if (body := self.blocked) is not None:
             # A `BatchError` means that this machine works again and the message itself is at fault.
@@ -139,8 +140,10 @@ class VhostRules:
         return [rule for rule in self._queues.values() if rule is not None]
 
     def publish(self, route: bytes) -> AmqpSealer | None:
-        """Return the sealer for `route`, which is exchange and routing key as two short strings, or
-        None if the message is sent unchanged. Raises `NoPublishRule`."""
+        """Return the `AmqpSealer` for messages to `route`, or None if they are sent unencrypted.
+
+        `route` is the exchange and routing key as two AMQP short strings. Raises `NoPublishRule`.
+        """
         try:
             return self._routes[route]
         except KeyError:

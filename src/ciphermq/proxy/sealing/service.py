@@ -24,7 +24,10 @@ from ciphermq.proxy.session.endpoint import Endpoint
 
 _MAX_CHANNELS = 65_535
 _MAX_WARNED = 1024
-"""Maximum virtual hosts without rules that a worker warns about. Clients choose these names."""
+"""The most virtual hosts for which a worker warns that their sessions are not encrypted.
+
+The warned names are remembered, and clients can make up any number of them.
+"""
 
 _log = get_logger("proxy.sealing")
 
@@ -158,8 +161,9 @@ class SealingService:
             )
 
     def wrap(self, vhost: str, broker: Endpoint, agreed: Tune, opened: Opened) -> SealingEndpoint:
-        """Wrap the connection to a broker, so that messages are sealed and opened. `agreed` has the
-        client's limits, and `opened` the broker's.
+        """Return an endpoint that encrypts and decrypts the messages on the connection `broker`.
+
+        `agreed` has the client's limits, and `opened` the broker's.
         """
         channel_max = opened.channel_max or _MAX_CHANNELS
         sealed = SealedConnection(

@@ -46,7 +46,10 @@ the method's place, or None to forward the method unchanged.
 
 
 class Wait(Exception):
-    """Raised by a handler that can't continue yet. It gets the same frame again after `resume`."""
+    """Raised by a frame's handler that can't continue yet.
+
+    The handler is called with the same frame again when the stream is resumed.
+    """
 
 
 class MessageFrames:
@@ -115,8 +118,11 @@ class FrameStream(ABC):
         self.fault: AmqpFault | None = None
         """The framing error that has ended this stream."""
         self.messages: dict[int, MessageFrames] = {}
-        """Incomplete messages, by channel. Buffering them keeps the proxy's own frames from landing
-        between a message's frames."""
+        """The messages whose frames have not all arrived yet, by channel.
+
+        A message is forwarded only when it is complete, so the proxy's own frames can't land
+        between its frames.
+        """
         self._held = 0
         """The total body bytes of all incomplete messages."""
         self.closing: set[int] = set()

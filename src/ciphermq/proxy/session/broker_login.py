@@ -88,7 +88,7 @@ _OPEN_OK: Final = ConnectionMethod.OPEN_OK
 
 
 class Opened(msgspec.Struct, frozen=True):
-    """The broker accepted the client."""
+    """The result of a login that the broker has accepted."""
 
     open_ok: bytes
     rest: bytes
@@ -307,7 +307,7 @@ class BrokerHandshake:
         self._allowed: Tune
         """The broker's limits on which the proxy's TuneOk (`_sent`) was based."""
         self._answers: Answers | None = None
-        """The C accelerator, while it handles the handshake instead of this object."""
+        """The C code that runs the handshake, or None when this Python object runs it."""
 
     async def run(self, source: Callable[[], ClientAddress], tls: TlsContexts) -> BrokerReply:
         """Connect and log in, and return the broker's answer. Call this again to retry.
@@ -389,7 +389,7 @@ class BrokerHandshake:
 
     def _readable(self) -> None:
         if self._done.done():
-            return  # the tunnel reads what follows OpenOk
+            return  # after OpenOk, the session's `Tunnel` reads the socket
         size = self._connection.receive()
         if not size:
             if size is not None:
@@ -451,7 +451,7 @@ class BrokerHandshake:
         return with_tune(client.tune_ok, self._sent) + client.open
 
     def _on_tune(self, allowed: Tune) -> None:
-        """Handle the broker's Tune, which comes before or after the proxy's TuneOk."""
+        """Handle the broker's Tune. The proxy may have sent its TuneOk already, to save time."""
         if self._greeting.tunes.get(self._backend.name) != allowed:
             self._greeting.tuned(self._backend.name, allowed)
         self._deadline.set(self._timeouts.open_ok, _AT_OPEN_OK, self._on_timeout)

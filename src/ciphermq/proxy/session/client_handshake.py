@@ -149,7 +149,7 @@ class ClientHandshake:
         self._handshake = Handshake(_AS_BROKER)
         self._task: asyncio.Task[None] | None = None
         self._answers: Answers | None = None
-        """The C accelerator, while it handles the handshake instead of this object."""
+        """The C code that runs the handshake, or None when this Python object runs it."""
 
     def start(self) -> None:
         if self._listener.proxy_header or self._listener.secure:

@@ -65,7 +65,7 @@ class Deadline:
     __slots__ = ("_now", "_on_late", "_session_late", "_timer", "_waiting", "_what", "at")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_late: Callable[[str], None]) -> None:
-        """`on_late` is called with the name of the phase that timed out."""
+        """Start without a deadline. `on_late` gets the name of each phase that times out."""
         timer = Timer.latest
         self._timer = timer if timer and timer.loop is loop else Timer(loop)
         self._waiting = self._timer.waiting

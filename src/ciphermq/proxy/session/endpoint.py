@@ -46,9 +46,9 @@ _SMALL: Final = VIEW[: limits.PROXY_SMALL_BUFFER]
 STALLED: Final = 1
 """A reason for `pause_reading`: the session's other connection has unsent bytes."""
 PAUSED: Final = 2
-"""Reason to pause reading: the session or its virtual host is paused."""
+"""A reason for `pause_reading`: the session or its virtual host is paused."""
 PACED: Final = 4
-"""Reason to pause reading: the data rate limit is exceeded."""
+"""A reason for `pause_reading`: the client has exceeded its data rate limit."""
 WAITING: Final = 8
 """A reason for `pause_reading`: no callback is ready to handle the data."""
 

@@ -101,9 +101,10 @@ class Greeting:
         self._products: dict[str, Product] = {}
         self.properties: ServerProperties | None = None
         self._reachable: Sequence[Backend] | None = None
-        """The backends that virtual hosts are mapped to. This list and `properties` are computed
-        only when a client connects, because a configuration may add thousands of virtual hosts at
-        once.
+        """The backends that virtual hosts are mapped to, or None if the list must be recomputed.
+
+        The list is computed when a client connects, not at each change, because a configuration may
+        add thousands of virtual hosts at once. The same holds for `properties`.
         """
         self._asking: asyncio.Task[None] | None = None
         self._probes: set[asyncio.Task[None]] = set()
@@ -193,8 +194,8 @@ class Greeting:
         """Return the SASL mechanisms to offer. `certificate_name` is the name in the client's
         verified certificate, or None if it has no certificate.
 
-        EXTERNAL is offered only where it can succeed: py-amqp, and so Celery, chooses it whenever
-        it is offered, and then never sends its password.
+        EXTERNAL is offered only if it can succeed, because py-amqp (Celery's client) chooses it
+        whenever it is offered, and then never sends its password.
         """
         now = self._configuration
         stands_for_a_user = certificate_name in now.external or now.auth is not None

@@ -30,7 +30,7 @@ _AT_ONCE: Final = 256
 
 
 def is_unresponsive(sock: socket.socket) -> bool:
-    """Whether the other machine has not answered the last segment that needs an answer."""
+    """Return whether the peer's machine is failing to answer TCP retransmissions or probes."""
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SIZE)
     # A single unanswered TCP probe proves nothing: Linux answers only two probes a second, and one
     # may get lost.

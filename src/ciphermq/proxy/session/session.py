@@ -78,7 +78,7 @@ class SessionContext:
     tls: TlsContexts
     timeouts: ProxyTimeouts
     on_open: Callable[[ProxySession], None] | None
-    """Called when the broker has accepted the client, if set."""
+    """An optional callback for when the broker has accepted the client."""
     on_end: Callable[[ProxySession, Ending], None]
     """Called once for every session, even one that never opened, after both sockets are closed."""
 

@@ -40,9 +40,10 @@ from ciphermq.proxy.stats.counts import Ending
 _log = get_logger("proxy.session")
 
 _ANY_SIZE: Final = 0xFFFF_FFFF
-"""The size limit for content headers from a broker, which is in effect no limit. A content header
-can't be split, and RabbitMQ lengthens it each time a message is dead-lettered, whatever frame size
-was agreed. Clients accept such headers.
+"""The size limit for content headers from a broker, which is in effect no limit.
+
+A content header can't be split, and RabbitMQ lengthens it each time a message is dead-lettered,
+whatever frame size was agreed. Clients accept such headers.
 """
 
 
@@ -192,7 +193,7 @@ class Tunnel:
         if self._relays is None:
             return
         to_broker, to_client = self._relays
-        if size == sent:  # a Close or CloseOk was forwarded: see `on_close_method`
+        if size == sent:  # all was sent, and included a Close or CloseOk
             if relay is to_client or to_client.counts()[3]:
                 self._deadline.set(self._close_seconds, "CloseOk")
         elif size > 0:
@@ -344,7 +345,10 @@ class Tunnel:
             self.end()
 
     def _close_without_broker(self, reply: int, text: str) -> None:
-        """Close the client's connection, with a Close method if it is between two frames."""
+        """Close the broker's connection, and then end the client's.
+
+        The client gets a Close method first, unless it has received only part of a frame.
+        """
         self.broker.close()
         if self.to_client.broken or not self.to_client.scanner.between:
             _log.warning("client disconnected within a frame", session=self._number, reason=text)
@@ -411,7 +415,7 @@ class Pump:
         self.dropping = False
         """Whether received bytes are only scanned, and no longer forwarded."""
         self.broken = False
-        """Whether the sink got only part of a frame, so that no further frame can be sent to it."""
+        """Whether `sink` got only part of a frame, so that no further frame can be sent to it."""
         self._tunnel = tunnel
         self._loop = loop
         self._close_seen = False

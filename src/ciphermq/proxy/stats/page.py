@@ -232,7 +232,7 @@ def _farm(farm: Farm, down: set[str]) -> list[str]:
 
 
 def _state(name: str, health: Mapping[str, Mapping[str, object]]) -> str:
-    """Return "up", or "down" with the backend's last error, from which its name is removed."""
+    """Return "up", or "down" with the backend's last error, shortened for the page."""
     known = health.get(name)
     if known is None or known["state"] == "healthy":
         return "up"

@@ -36,9 +36,10 @@ def open_sockets(
     opened: list[socket.socket] = []
     try:
         for family, address in _addresses(listener):
-            # With SO_REUSEPORT the proxy would silently share the port with another program of this
-            # user. Binding once without the option detects that. If the proxy already uses the
-            # port, the kernel's socket table is checked instead.
+            # With SO_REUSEPORT the proxy would silently share the port with another program of the
+            # same user. So bind once without that option, which fails if the port is in use. If the
+            # proxy already listens on the port itself, look for foreign sockets in the kernel's
+            # table instead.
             if not own:
                 _open(family, address, shared=False).close()
             elif _listening(listener.port) - {
@@ -174,7 +175,7 @@ class ListeningSockets:
     def settle(
         self, wanted: Sequence[Listener], prepared: dict[Listener, list[socket.socket]]
     ) -> None:
-        """Add the prepared sockets, and close those that aren't wanted any more."""
+        """Start using the sockets from `prepare`, and close those that are no longer `wanted`."""
         for listener in [one for one in self._open if one not in wanted]:
             close_sockets({listener: self._open.pop(listener)})
         self._open.update(prepared)

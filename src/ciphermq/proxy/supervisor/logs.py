@@ -266,7 +266,8 @@ class _File:
         # Another proxy that logs to the same directory may have just chosen the same file name.
         # That is harmless, because every write appends.
         self._out = path.open("ab", buffering=0)
-        # Set these only after the file is open. If opening fails, the next write must try again.
+        # Record the new file's path, size and end of day only after it is open. If opening fails,
+        # the next write then tries again.
         self._path = path
         self._size = self._out.tell()
         self._until = (now // limits.DAY + 1) * limits.DAY

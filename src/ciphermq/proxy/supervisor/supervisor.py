@@ -377,8 +377,8 @@ class Supervisor(ControlledProxy):
                 close_sockets(prepared)
                 raise
         # Set the configuration and send the change to the workers without an `await` in between. A
-        # worker that is restarting then gets either the new configuration or the change, never both
-        # or neither.
+        # worker that is restarting then either starts with the new configuration or is sent the
+        # change, but never both or neither.
         self.configuration = now
         self._sockets.settle(now.listeners, prepared)
         fresh = tuple(prepared)

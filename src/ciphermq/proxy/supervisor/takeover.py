@@ -53,7 +53,7 @@ from ciphermq.proxy.messages import (
 from ciphermq.proxy.model import Configuration, SealingSettings
 
 VERSION: Final = 2
-"""This protocol's version. A new process with another version is refused."""
+"""The version of the handover protocol. A new process with another version is refused."""
 
 _CREDENTIALS: Final = struct.Struct("3i")
 
@@ -213,7 +213,7 @@ class OldProcess:
     """The new process's connection to the old one, until the last session there has ended."""
 
     def __init__(self, sock: socket.socket) -> None:
-        """`sock` is connected to the old process's `Handover`."""
+        """Use `sock`, which is connected to the old process's handover socket."""
         self._ended = asyncio.Event()
         self._pipe = MessagePipe(sock, ToPredecessor, _ignore, self._ended.set)
 

@@ -37,7 +37,7 @@ class _WorkerSlot:
 
 
 PROXY_WORKER_START: Final = 30.0
-"""Start-up timeout, after which the supervisor restarts a worker. Half a second is usual."""
+"""How long a worker may take to start before the supervisor kills it. Half a second is usual."""
 
 PROXY_WORKER_PAUSE: Final = 1.0
 """The delay before a worker is restarted, if it died soon after its start.
@@ -107,7 +107,8 @@ class WorkerPool:
         for watchdog in watchdogs:
             watchdog.cancel()
         await asyncio.gather(*watchdogs, return_exceptions=True)
-        # A worker's resources, above all sockets, are free only when its process has ended.
+        # Wait for the processes, because a worker's sockets and other resources are free only when
+        # its process has ended.
         gone = [asyncio.ensure_future(one.process.wait()) for one in self._members if one.process]
         if gone:
             await asyncio.wait(gone, timeout=limits.PROXY_WORKER_KILL)

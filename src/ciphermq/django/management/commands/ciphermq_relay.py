@@ -70,7 +70,8 @@ def _only_outbox() -> PostgresOutboxStore:
     autodiscover_modules("tasks", "outbox")
     if urls := getattr(settings, "ROOT_URLCONF", None):
         import_module(urls)
-    # Several modules may each make an object for the same Outbox.
+    # Several modules may each create an object for the same Outbox, so count objects with equal
+    # settings as one.
     alike = {(id(one.database), one.identity, one.receipts): one for one in OUTBOXES}
     found = list(alike.values())
     if not found:

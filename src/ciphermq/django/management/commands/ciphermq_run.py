@@ -1,4 +1,4 @@
-"""``manage.py ciphermq_run``: ``ciphermq run`` with the project's settings."""
+"""``manage.py ciphermq_run``: runs a service as ``ciphermq run`` does, with Django set up."""
 
 from __future__ import annotations
 
