@@ -448,8 +448,8 @@ class AmqpOpener:
     def _check_age(self, sent_ms: int, now: int) -> None:
         if self._max_age_ms is not None and now - sent_ms > self._max_age_ms:
             raise BatchTooOld(
-                f"the message is {(now - sent_ms) // 1000} s old, and the maximum age is "
-                f"{self._max_age_ms // 1000} s"
+                f"the message is {(now - sent_ms) // 1000} s old, and messages over "
+                f"{self._max_age_ms // 1000} s are refused"
             )
 
 

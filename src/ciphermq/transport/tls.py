@@ -180,7 +180,7 @@ def _load_own(
                     f"{certificate} does not begin with the certificate of the key {key}: put that "
                     "certificate first, and those that lead to its CA after it"
                 ) from error
-            raise CertificateError(f"the private key {key} doesn't match {certificate}") from error
+            raise CertificateError(f"the private key {key} is not that of {certificate}") from error
         for path in (certificate, key):
             if why := formats.explain(path):
                 raise IdentityError(f"{path} can't be used{why}") from error
