@@ -256,7 +256,9 @@ class TemporaryBroker:
             raise
 
     async def __aexit__(self, *_: object) -> None:
-        self._close()  # not in a thread, where a cancellation could skip the clean-up
+        # Close without `asyncio.to_thread`, because a cancellation of that await could skip the
+        # clean-up.
+        self._close()
 
     @property
     def _opened(self) -> InProcessDeployment:
@@ -269,7 +271,10 @@ class TemporaryBroker:
             raise UsageError("a TemporaryBroker can be entered only once: make a new one")
 
     def _no_stand_in(self, _service: Service) -> None:
-        """Return None, so that services use this broker even inside an `InlineBroker`'s block."""
+        """Tell services that nothing replaces the real broker, by returning None.
+
+        Services then connect to this broker, even inside the block of an `InlineBroker`.
+        """
 
     def _close(self) -> None:
         from ciphermq.service import stand_in

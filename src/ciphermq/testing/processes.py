@@ -62,7 +62,8 @@ def _without_settings(base: Mapping[str, str]) -> dict[str, str]:
 def kill_and_wait(process: subprocess.Popen[bytes]) -> None:
     """Kill a process with SIGKILL, and wait for its end."""
     process.kill()
-    # Ctrl-C inside `Popen.poll` can leave its lock held, and `wait()` would then never return.
+    # A Ctrl-C inside `Popen.poll` can leave the `Popen`'s internal lock held. A `wait()` without a
+    # timeout would then never return.
     with suppress(subprocess.TimeoutExpired):
         process.wait(STOP_TIMEOUT)
 

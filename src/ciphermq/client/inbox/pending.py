@@ -360,7 +360,7 @@ class PendingDelivery:
     __slots__ = ("_flusher", "_kept", "_origin", "_seq")
 
     lost = False
-    """The messages are stored here, so no connection can lose them."""
+    """Always False, because a lost connection to the broker doesn't affect stored messages."""
 
     def __init__(
         self, kept: PendingMessages, seq: int, origin: DeliveryInfo, flusher: AckFlusher

@@ -332,8 +332,8 @@ class Inbox(InboxBase):
                     fresh = self._kept.add(seq, origin, arrival.messages, fresh)
                 stored.append((arrival, origin, arrival.live & known, fresh, seq))
         if any(arrival.live & ~fresh for arrival, _, _, fresh, _ in stored):
-            # Duplicates are about to be acked. The commit may have written nothing, and so may not
-            # have synced their earlier entries.
+            # Duplicates are about to be acked, so their earlier Inbox entries must be on disk. The
+            # commit above doesn't ensure that, because it syncs nothing if it has written nothing.
             self._store.sync_log()
         batches = []
         for arrival, origin, done, fresh, seq in stored:

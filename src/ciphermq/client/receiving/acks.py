@@ -195,7 +195,7 @@ class BatchAcks:
         self.nacked: Bitmap = 0
         """Messages that the application has nacked, released or rejected."""
         self.timed_out: Bitmap = 0
-        """Messages whose handlers have timed out, so that no transaction may complete them."""
+        """Messages whose handlers have timed out. An Inbox transaction for them must not commit."""
         self.unshared: Bitmap = 0
         """Messages that were handled together with others in a transaction that failed. Each of
         them must now get a transaction of its own.
@@ -451,8 +451,8 @@ class AckFlusher:
         out its copies.
         """
         if origin.receipts or self.retry_in_place is not None:
-            # Count no attempt, or the copies would use up their attempts while the first delivery's
-            # handler is slow or is being retried.
+            # Requeue without counting a delivery attempt. Otherwise the second copies would use up
+            # their attempts while the first delivery's handler is slow or is being retried.
             delay = retry_policy.backoff(origin.redeliveries + 1)
             delivery.requeue_later(bits, delay=delay, tried=False)
         else:
@@ -475,7 +475,8 @@ class AckFlusher:
     def note_duplicate(self, origin: DeliveryInfo, bits: Bitmap) -> None:
         """Report these duplicates' sequence numbers as arrived, so they don't count as missing."""
         if origin.sighting is not None and self.numbers is not None:
-            # A duplicate can have a new number if the sender's Outbox was restored from a backup.
+            # A duplicate can have a new sequence number, if the sender's Outbox was restored from a
+            # backup. That number must count as arrived too.
             self.numbers.acked(origin, bits, stored=False)
 
     def receipt(self, origin: DeliveryInfo, bits: Bitmap, *, rejected: bool) -> None:
@@ -494,8 +495,9 @@ class AckFlusher:
             del self._by_batch[batch]
 
     def note(self, settling: BatchAcks) -> None:
-        """Update the flusher after messages of `settling` were settled, and flush if enough batches
-        are finished.
+        """Note that messages of the batch `settling` were settled.
+
+        This flushes the acks if enough batches are finished.
         """
         share = 1.0
         if not settling.open:
@@ -601,7 +603,7 @@ class AckFlusher:
             bits = settling.acked
             if self.memory is not None:
                 bits &= settling.committed
-            else:  # a fetched message has no Inbox, but can still be in a transaction
+            else:  # a message from `fetch` has no Inbox, but may be passed to a transaction
                 bits &= ~settling.in_transaction
             if not bits:
                 continue

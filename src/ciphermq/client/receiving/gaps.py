@@ -135,8 +135,8 @@ def _begins_stream(arrival: UnsealedBatch, first: int) -> bool:
     redriven dead letter.
     """
     origin = arrival.origin
-    # After a restart the broker marks every batch as redelivered. So a complete batch without
-    # counted deliveries is taken as new too.
+    # After a restart, the broker marks every batch as redelivered. So a batch also counts as new if
+    # none of its messages is settled yet, and its count of earlier deliveries is 0.
     whole = not origin.redeliveries and arrival.live == bitmap.full(origin.count)
     return first == 1 and (whole or not origin.redelivered)
 
@@ -391,8 +391,9 @@ class GapWatch:
             return False
         look: QueueLook | None = yield self._counts.look()
         if look is None and self._strict:
-            # Let the timeout run without an answer, or a broker could hide a gap by disconnecting
-            # whenever it is asked.
+            # The broker has not answered. With `whole_stream=True`, let the timeout for missing
+            # messages run anyway. Otherwise a broker could hide a gap by disconnecting whenever it
+            # is asked.
             look = QueueLook()
         if look is not None and (suspects := self._overdue(look, missing)):
             yield from self._review(lambda streams: self._close(streams, suspects, look, lost))
@@ -443,7 +444,10 @@ class GapWatch:
             self._checked_at = clock.source.monotonic()
 
     def _overdue(self, look: QueueLook, missing: Missing) -> Missing:
-        """Return the missing numbers that can't be expected any more."""
+        """Return the missing sequence numbers whose messages now count as lost.
+
+        That is the case if the broker reports an empty queue, or if their timeout has passed.
+        """
         now = clock.source.monotonic()
         # By default, the timeout must not count time without a connection, or time in which the
         # application blocks. No checks run then, so limit the time that one check adds.

@@ -50,7 +50,9 @@ from ciphermq.errors import (
 from ciphermq.protocol.bitmap import Bitmap
 
 _CHUNKS_AT_ONCE: Final = 8
-"""Chunks that are asked for at a time: 8 MB, which keeps broker and receiver busy."""
+"""How many chunks of a large payload are requested at a time. Their 8 MB keep both the broker and
+the receiver busy.
+"""
 _PAUSE: Final = 0.5
 """Seconds until fetching resumes after the broker could not read a chunk."""
 

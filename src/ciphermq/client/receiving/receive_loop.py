@@ -75,8 +75,8 @@ class ReceiveLoop:
         self.timeout_held = False
         """Whether the receiver's `timeout` is stopped, because handlers still have work."""
         self._known: Batches = []
-        """Those of the last opened batches whose large payload need not be fetched, because a
-        remote Inbox has them as done or refuses them.
+        """The recently opened batches whose large payload need not be fetched, because a remote
+        Inbox has them as done or refuses them.
         """
         self.skips_payload: Callable[[UnsealedBatch], bool] = (
             buffer.knows if buffer.background is None else self._known.__contains__
@@ -132,8 +132,8 @@ class ReceiveLoop:
             return self._check_gaps()
         if self.source.ready:
             return self._receive(False, None, None)
-        # Set this before the flush, so that an ack which another thread makes afterwards is sent at
-        # once.
+        # An idle receiver sends each ack at once. Set the flag before the flush, so that an ack
+        # that another thread makes just after the flush is not left waiting.
         self.idle = True
         buffer.flush_acks()
         due = buffer.next_due()

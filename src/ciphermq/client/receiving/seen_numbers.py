@@ -65,8 +65,8 @@ class Sighting(msgspec.Struct, frozen=True, array_like=True):
     sealed_ms: int
     """The earliest time at which the batch can have been sealed."""
     began_ms: int
-    """The earliest time at which the stream can have begun. 0 if that is unknown, or if not all of
-    the stream may have gone to this queue.
+    """The earliest time at which the sender can have begun this stream. It is 0 if that is unknown,
+    or if a part of the stream may never have been routed to this queue.
     """
     in_order: bool
     """Whether the batch has the stream's number 1, and nothing shows that an earlier consumer had
@@ -202,7 +202,8 @@ class SeenStreams(msgspec.Struct, array_like=True):
         order = sorted(self.streams.items(), key=lambda it: bool(it[1].start and it[1].unseen))
         for key, stream in islice(order, surplus):
             del self.streams[key]
-            # If the evicted stream returns, its earlier messages must not be reported as missing.
+            # If a dropped stream sends again, its earlier messages must not be reported as missing.
+            # So expect only messages that are sealed after its last batch.
             self.since_ms, self.backlog = max(self.since_ms, stream.at_ms), False
             self.contested = True
             self.evicted_ms = max(self.evicted_ms, stream.at_ms)

@@ -156,7 +156,7 @@ def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]],
             problem = misfit.problem
         known = len(loose)
         got = value
-        with suppress(TypeError):  # only pydantic can read this class, and not field by field
+        with suppress(TypeError):  # only pydantic can read this class, and only as a whole
             got = _read_by_fields(value, shape, loose)
         if len(loose) == known:
             loose.append(LooseField(shape, "", problem))
@@ -203,7 +203,8 @@ def _read_by_fields(value: Any, record: TypeShape, loose: list[LooseField]) -> A
                 problem = misfit.problem
         known = len(loose)
         _check_read_back(part, loose)
-        # Report this field only if no field of a nested class has been reported as the cause.
+        # If the field's value contains an object whose own field was just reported, that inner
+        # field is the cause. So report this field only if nothing inside it was reported.
         if problem is not None and len(loose) == known:
             loose.append(LooseField(record, name, problem))
         if has_hooks:  # the hooks must not change the sender's own objects

@@ -93,7 +93,7 @@ class LooseComparison(Comparison):
         known = records.field_names(got.__class__)
         further = [name for name in records.field_names(sent.__class__) if name not in known]
         if further and self._in_pydantic and not _writes_subclasses(self._path[-1][2]):
-            return found  # pydantic has written only the fields of the annotated class
+            return found  # pydantic has dropped the fields that the subclass adds
         self._check_alone([getattr(sent, name, None) for name in further])
         self._note(found.problem)
         record = shape if shape.cls is type(got) else class_shape(got.__class__)
@@ -104,7 +104,7 @@ class LooseComparison(Comparison):
     def _of_extra(self, sent: Any, got: Any) -> Misfit | None:
         is_outermost = not any(record.is_pydantic_class for record, _, _ in self._path)
         if is_outermost and type(sent) is not type(got):
-            return None  # the extra fields are in the JSON, like a subclass's added fields
+            return None  # the model's extra fields were written, so no data is lost
         return super()._of_extra(sent, got)
 
     def _of_mappings(
@@ -129,7 +129,7 @@ class LooseComparison(Comparison):
         if found is None or self._in_pydantic or not self._path or not may_hold(shape, got):
             return found
         if isinstance(sent, BINARY) or (isinstance(sent, Enum) and isinstance(got, Enum)):
-            return found  # the JSON no longer shows that these are bytes, or which enum
+            return found  # a real loss: JSON doesn't show that a value was bytes, or which enum
         try:
             without_hooks = part_reader(self._path[-1][0], shape, is_lax=True)(write_part(sent))
         except (Misfit, TypeError):

@@ -86,8 +86,8 @@ def checker(metadata: tuple[Any, ...]) -> Callable[[Any], Any] | None:
         annotated_types.GroupedMetadata,
         pydantic.AfterValidator,
     )
-    # Metadata that only affects choosing a type or writing JSON is irrelevant once msgspec has read
-    # the value.
+    # msgspec has already decoded the value. So ignore the metadata that only guides pydantic's
+    # choice of a type, or its writing of JSON.
     choosing = (pydantic.Strict, pydantic.Discriminator, pydantic.Tag)
     writing = (pydantic.PlainSerializer, pydantic.WrapSerializer, pydantic.WithJsonSchema)
     items = [it for each in metadata for it in _unpacked(each)]

@@ -101,8 +101,8 @@ class _Readers:
     def _make(self, shape: TypeShape, is_lax: bool) -> _Read:
         if (decode := _msgspec_decoder(shape)) is None:
             return self._by_parts(shape, is_lax)
-        # Bytes get no lax reading, because pydantic would take the base64 text for the bytes
-        # themselves.
+        # Never fall back to pydantic's lax reading for bytes. msgspec writes bytes as base64, and
+        # pydantic would return that base64 text without decoding it.
         if not is_lax or shape.kind is Kind.ANY or shape.cls in BINARY:
             return lambda data, _: decode(data)
         if shape.kind is not Kind.VALUE:
@@ -267,8 +267,9 @@ def _by_pydantic(shape: TypeShape) -> _Read:
 
 
 def _check_no_base64(shape: TypeShape) -> None:
-    """Raise `TypeError` if pydantic would have to read bytes that msgspec has written. pydantic
-    would take the base64 text for the bytes themselves.
+    """Raise `TypeError` if pydantic would have to read bytes that msgspec has written.
+
+    msgspec writes bytes as base64, and pydantic would return that text without decoding it.
     """
     below = set(shape.walk(into_pydantic=False)) - {each.bare for each in shape.members}
     if any(each.cls in BINARY for each in below):

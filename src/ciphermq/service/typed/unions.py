@@ -209,7 +209,10 @@ def _try_each(
 
 
 def _best(values: dict[TypeShape, Any], data: bytes, is_field: bool) -> list[TypeShape]:
-    """Return the best fitting of the members that could read the JSON. Several may fit equally."""
+    """Return the union members that fit the JSON best. Several may fit equally well.
+
+    `values` has the decoded value for each member that could read the JSON.
+    """
     if len(values) == 1:
         return list(values)
     if dropped := {each: set(_dropped(each, data)) for each in values if each.has_record}:
@@ -280,8 +283,10 @@ def _indistinct(members: list[TypeShape], remedy: str) -> TypeError:
 def _always_fits(
     sent: TypeShape, other: TypeShape, assumed: set[tuple[TypeShape, TypeShape]]
 ) -> bool:
-    """Return whether any JSON of `sent` would also fit `other`: `other` has a matching type for
-    each part that is sent, and requires no further part.
+    """Return whether the JSON of every value of the type `sent` would also fit the type `other`.
+
+    That is so if `other` has a matching type for each field that is sent, and requires no further
+    field.
     """
     sent, other = sent.bare, other.bare
     if sent.annotation == other.annotation or (sent, other) in assumed:

@@ -97,8 +97,10 @@ def _is_dataclass(value: object) -> bool:
 
 
 def _write_dataclass(value: Any) -> bytes:
-    """Write a nested pydantic dataclass as msgspec would, which is what receivers expect. If the
-    class can't read that JSON back, let pydantic write it.
+    """Return the JSON of a pydantic dataclass that is nested in another value.
+
+    Receivers expect the JSON that msgspec writes for a dataclass. pydantic writes it instead only
+    if the class can't read msgspec's JSON back.
     """
     with suppress(TypeError):
         if _is_read_back(value, data := _ENCODER.encode(value)):

@@ -137,7 +137,7 @@ class PartsReader:
         return 0 if self._large is None else self._large.size
 
     def free_space(self) -> memoryview:
-        """Return the buffer for the next plaintext, which is never empty."""
+        """Return the buffer into which to decrypt the next bytes. It always has some room."""
         if self._large is not None:
             return self._large.free_space()
         if self._size:

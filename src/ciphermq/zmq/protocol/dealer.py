@@ -580,7 +580,8 @@ class DealerMachine:
         `server_knows` means that the server ended the session, and so need not be told.
         """
         mattered = endpoint is self._current
-        # The failure of a replaced session is reported too, because it may have lost messages.
+        # Tell the application if its current session has ended. Also tell it if an old, replaced
+        # session has failed, because that session's last messages may be lost.
         report = mattered or (endpoint.session.token in self._retired and endpoint.session.error)
         # Tell the server the reason in a TLS alert, which is all that a failed session can still
         # encrypt. A REQ can't send an alert.

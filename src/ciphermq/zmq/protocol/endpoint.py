@@ -170,9 +170,10 @@ ZMQ_PACKET_MESSAGES: Final = 524_288
 empty message takes three bytes in TLS and over a hundred in memory."""
 
 ZMQ_BUSY: Final = 2 * MIB
-"""The bytes in flight above which a client sends larger ZeroMQ messages.
+"""The number of unacknowledged bytes from which a client sends larger ZeroMQ messages.
 
-With fewer in flight, the receiver would sit idle until a large message has arrived.
+With less in flight, the server would run out of work while it waits for such a large message to
+arrive.
 """
 
 
@@ -326,8 +327,8 @@ class TlsEndpoint:
             return
         while True:
             if session.has_capacity:
-                # With much data in flight, the peer doesn't need this ZeroMQ message soon, so it
-                # can be larger.
+                # With much data in flight, the peer has enough to work on while a larger ZeroMQ
+                # message arrives. Larger messages are more efficient.
                 busy = session.untaken >= ZMQ_BUSY
                 self._encrypt(more=more, size=self._large_packet if busy else limits.ZMQ_PACKET)
             if (message := session.message()) is None:

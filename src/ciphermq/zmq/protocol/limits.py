@@ -45,7 +45,9 @@ content.
 """
 
 ZMQ_INBOX: Final = 65_536
-"""Received messages that may wait for the application. Above this the socket is not read."""
+"""The most received messages that may wait for the application. At this number, the socket is no
+longer read.
+"""
 
 ZMQ_TICK: Final = 0.25
 """How often a socket checks its timeouts."""

@@ -186,7 +186,8 @@ class BlockingSocket(BackgroundSocket):
             with self._socket_lock:
                 self._close_now()
         finally:
-            self._finish_close()  # without the lock, because a log handler may use this socket
+            # This logs, so it runs without the lock: a log handler may use this socket.
+            self._finish_close()
 
     def _begin_close(self, timeout: float) -> None:
         if self._close_deadline is None:

@@ -180,10 +180,12 @@ def configure(sock: zmq.Socket[bytes]) -> None:
     """Set the options that all sockets need."""
     keep_freed_memory()
     sock.linger = int(limits.LINGER * 1000)
-    # Otherwise a peer could make ZeroMQ allocate any amount of memory by announcing a frame.
+    # Limit a frame's size, or a peer could make ZeroMQ allocate any amount of memory just by
+    # announcing a large frame.
     sock.maxmsgsize = zmq_limits.MAX_ZMQ_FRAME
     if sock.type == zmq.ROUTER:
-        # Otherwise ZeroMQ silently drops messages to a peer that is gone or slow.
+        # Make a send fail if the peer is gone or slow. By default, ZeroMQ silently drops the
+        # message.
         sock.router_mandatory = True
 
 
@@ -380,7 +382,7 @@ class DealerIO(_SocketIO):
         return messages, str(machine.error or self._reason_to_log(reason))
 
     def time_to_write(self) -> float:
-        """Return how many seconds to wait after a close for ZeroMQ to write its queue."""
+        """Return the most seconds to wait after a close for ZeroMQ to send its queue."""
         if self.machine.unacknowledged:
             return math.inf
         return _CLOSE_NOTIFY_TIME if self.machine.established else 0.0

@@ -95,7 +95,9 @@ class QueueSubscription:
         self.on_ending = on_ending
         self._buffer: deque[BrokerDelivery] = deque()
         self._consumers: list[ConsumerDeliveries] = []
-        """The last consumer is in use. The earlier ones still have unsettled deliveries."""
+        """This subscription's consumers, oldest first. The last one is in use. Earlier ones are
+        kept while they have unsettled deliveries.
+        """
         self._served: BrokerConnection | None = None
         self._changed = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
@@ -158,7 +160,7 @@ class QueueSubscription:
         return self._buffer.popleft() if self._buffer else None
 
     def put_back(self, deliveries: list[BrokerDelivery]) -> None:
-        """Return the deliveries that were taken last to the buffer, unless they are settled."""
+        """Undo `take`: put these deliveries back at the buffer's front, unless they are settled."""
         self._buffer.extendleft(
             # Leave out deliveries whose connection has ended, since the broker redelivers them.
             each
@@ -455,8 +457,8 @@ class QueueSubscription:
             self.on_consuming()
 
     def _started(self, consumer: ConsumerDeliveries) -> None:
-        # This callback runs as soon as the broker answers, because the application may get its
-        # first message before `_consume_on` resumes.
+        # This work is done in a callback, as soon as the broker answers. It can't wait until
+        # `_consume_on` resumes, because the application may get its first message before that.
         self.ack_timeout = consumer.ack_timeout
         if self.exclusive:
             # The broker accepts an exclusive consumer only when earlier consumers have no stored

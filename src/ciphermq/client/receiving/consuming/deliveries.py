@@ -151,7 +151,7 @@ class ConsumerDeliveries:
         if former is None or former.live != delivery.live:
             return False
         self.held.pop(former.tag, None)  # a hostile broker may have used the tag twice
-        # The broker counts the old delivery as unacked until it is settled.
+        # The broker counts the old delivery as unacked until it is settled, so settle it now.
         self.connection.requeue_later(former.tag, b"", delay_ms=None, tried=False)
         former.frame = delivery.frame
         self.held[former.tag] = former
@@ -373,7 +373,7 @@ def _batch(frame: DeliverFrame) -> tuple[bytes, int, tuple[ReceiverRef, ...], tu
     except BatchError:
         # Opening the batch will report the error. Until then it counts as one message.
         return b"", 1, (), ("", "")
-    # The key includes the sender. Otherwise a client could reuse another client's batch id, and
-    # have its batch mistaken for the other's.
+    # A batch is identified by its sender as well as its id. Otherwise a client could reuse another
+    # client's batch id, and have its batch mistaken for the other's.
     key = header.sender.encode() + header.batch_id
     return key, header.count, header.receivers, (header.exchange, header.routing_key)

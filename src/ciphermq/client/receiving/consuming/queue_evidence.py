@@ -100,8 +100,8 @@ class QueueEvidence:
             self.switches_before, self.untouched = switches or 0, not switches
             self.since_ms, self.consumed_ms = now_ms(), consumer.consumed_ms
         elif self._had_others or (switches or 0) > former:
-            # We remember `_had_others` ourselves, because a restarted broker counts from 0 and has
-            # forgotten the other consumers.
+            # Other consumers have used the queue. `_had_others` covers those that we noticed
+            # earlier, because a restarted broker counts consumer changes from 0 again.
             self.contested = True
 
     @property

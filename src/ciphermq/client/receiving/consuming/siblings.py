@@ -141,8 +141,9 @@ class SiblingSubscription(QueueSubscription):
     def _delivered(self, delivery: BrokerDelivery) -> None:
         if self._stops_alone:
             return
-        # `max` returns the first of equal items, which is `self`. So subscriptions with the same
-        # binding share messages as the broker has distributed them.
+        # Choose the subscription whose binding fits best. In a tie, `max` returns the first, which
+        # is `self`. So subscriptions with the same binding share messages as the broker has
+        # distributed them.
         reader = max(
             [self, *self._siblings.reading],
             key=lambda each: (not each._withdrawn, each._route.fit(delivery), not each._suspended),

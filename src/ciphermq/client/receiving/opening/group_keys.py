@@ -44,7 +44,7 @@ from ciphermq.errors import (
 from ciphermq.protocol.envelope import Header, ReceiverRef
 
 GROUP_RECORD_FRESH: Final = 1.0  # limit
-"""How long a member that lacks a group's key waits before it fetches the record again.
+"""How long a member that lacks a group's key waits before it fetches the group's record again.
 
 This is also the message's first requeue delay, which doubles with each redelivery.
 """

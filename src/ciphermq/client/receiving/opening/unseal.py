@@ -100,8 +100,8 @@ class Unsealer:
     def recent_token_failure(self) -> str:
         """Return the hardware token's error if a batch is waiting for the token, or else ""."""
         failed_at, reason = self._token_failure
-        # A waiting batch retries the token after each `TOKEN_POLL`. So an older failure means that
-        # the batch has been requeued, and no longer counts.
+        # While a batch waits, the hardware token is tried again after each `TOKEN_POLL`. So if the
+        # last failure is much older, no batch is waiting any more.
         return reason if clock.source.monotonic() - failed_at < _TOKEN_FAILURE_LASTS else ""
 
     async def open(
