@@ -85,7 +85,7 @@ class Deployment:
         try:
             settings = IdentitySettings.read(self.admin)
         except IdentityNotFound:
-            self.authority()  # if the CA is missing too, report that instead
+            self.authority()  # this raises if the CA is missing too, which is the better error
             raise UsageError(
                 f"the broker's URL is missing, since {self.admin} is not here: use --url "
                 "cmq://HOST:PORT"

@@ -48,7 +48,7 @@ def surviving(work: object) -> Iterator[None]:
     """
     try:
         yield
-    except Exception as error:  # noqa: BLE001 - see above
+    except Exception as error:  # noqa: BLE001 - the job must survive any error
         _report(work, error)
 
 

@@ -51,7 +51,7 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
         # directory is empty.
         made = os.open(path.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
         try:
-            if not os.listdir(made):  # noqa: PTH208 - by its descriptor
+            if not os.listdir(made):  # noqa: PTH208 - pathlib can't list a descriptor
                 _copy_directory_owner(made, directory)
         finally:
             os.close(made)

@@ -254,7 +254,7 @@ def parse_time(text: str, *, now: datetime | None = None, periods: bool = False)
     now = now or datetime.now(UTC)
     try:
         found = _relative_time(typed, now) or _calendar_time(typed, now)
-        found.astimezone(UTC)  # overflows at the ends of the calendar
+        found.astimezone(UTC)  # raises OverflowError if the time is out of range in UTC
     except (ValueError, OverflowError, OSError) as error:
         raise UsageError(f"{typed!r} is not a time: {error}") from None
     return found

@@ -92,7 +92,7 @@ def read_config(source: Path | BinaryIO) -> bytes:
     data = bytearray()
     while part := source.read(64 * limits.KIB):
         data += part
-        _check_size(len(data), MAX_CONFIG_FILE)  # a pipe or a device states no size
+        _check_size(len(data), MAX_CONFIG_FILE)  # a pipe or a device has no size in advance
     return bytes(data)
 
 
@@ -168,7 +168,7 @@ def written_path(text: str, base: Path) -> Path:
 
 
 def _expanded(text: str) -> Path:
-    return Path(os.path.expanduser(text))  # noqa: PTH111 - pathlib raises for a ~NAME of nobody
+    return Path(os.path.expanduser(text))  # noqa: PTH111 - pathlib raises for an unknown ~USER
 
 
 def first_line(lines: Iterable[str]) -> str:

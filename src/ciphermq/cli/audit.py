@@ -158,7 +158,7 @@ def show(
 
     for path, read in read_trail(_find_trail(directory, home_directory(home))):
         if read.torn:
-            continue  # the broker is writing it
+            continue  # an incomplete last line, which the broker may still be writing
         if read.entry is None:
             print(f"{path.name}: skipped a line that is not a valid entry")
             continue

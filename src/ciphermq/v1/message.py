@@ -123,7 +123,7 @@ def stored_id(data: Buffer) -> tuple[str, bytes]:
         try:
             return check_message_id(_STORED.decode(raw).message_id), raw
         except (msgspec.MsgspecError, RecursionError):
-            pass  # `parse` explains the error, or accepts the message
+            pass  # fall back to `parse`, which accepts it or gives a better error
     found = parse(raw)
     return found.message_id, found.text
 

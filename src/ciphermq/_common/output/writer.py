@@ -197,7 +197,7 @@ class FileWriter:
             return end
         finally:
             if end is None:
-                with suppress(OSError):  # the first error is the one to report
+                with suppress(OSError):  # a failed undo must not hide the original error
                     self._undo(chunks, extents)
 
     def _record(self, chunks: Chunks, offset: int) -> None:

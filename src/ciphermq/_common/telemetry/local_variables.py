@@ -35,7 +35,8 @@ def remove_from(error: BaseException) -> None:
         for frame, line in reversed(list(walk_tb(each.__traceback__))):
             number = max(line or 0, 0)  # some instructions have no line
             copy = TracebackType(copy, _empty_frame(frame, number), _FIRST_INSTRUCTION, number)
-        BaseException.with_traceback(each, copy)  # a frozen dataclass refuses an assignment
+        # Don't assign to `__traceback__`, which fails if the exception is a frozen dataclass.
+        BaseException.with_traceback(each, copy)
         waiting += each.__cause__, each.__context__
         if isinstance(each, BaseExceptionGroup):
             waiting += each.exceptions

@@ -95,7 +95,7 @@ class Logger:
                 self._logger.log(
                     level, form, text, extra=extra, exc_info=exc_info, stacklevel=_CALLER
                 )
-        except Exception as failure:  # noqa: BLE001 - of the application's code
+        except Exception as failure:  # noqa: BLE001 - a log handler can raise anything
             # One of the application's handlers or filters has raised, so later handlers never got
             # the record. Print it to standard error instead.
             record = logging.LogRecord(self._logger.name, level, "", 0, form, (text,), exc_info)

@@ -77,7 +77,9 @@ def make_unit(
     package = _find_package(target, directory)
     keys = IdentityDirectory(_find_identity(os.environ.get(IDENTITY_VARIABLE), package, home))
     client = IdentitySettings.read(keys.path).name
-    if client == ADMINISTRATOR:  # an operator's shell often has this identity in the variable
+    # An operator's shell often has CIPHERMQ_IDENTITY set to the administrator, but a service must
+    # not run with those rights.
+    if client == ADMINISTRATOR:
         raise UsageError(
             f"the identity {client!r} is the administrator's: set {IDENTITY_VARIABLE} to the "
             "service's identity"

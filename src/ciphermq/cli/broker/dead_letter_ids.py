@@ -52,7 +52,7 @@ async def for_each_copy(
     for broker_id in await _find_copies(client, dead, wanted, not_found):
         try:
             results.append(await act(broker_id))
-        except NotFound as error:  # the copy has left meanwhile, or its queue is gone
+        except NotFound as error:  # this dead letter is gone by now, or its queue is
             not_found = error
     if not results:
         raise not_found

@@ -61,7 +61,10 @@ def _configured(
 
 
 def single_files(settings: ServerSettings) -> dict[str, Path]:
-    """Return the configured paths of single files, by their names in a backup."""
+    """Return the paths of the keys, certificates and other files that the settings name.
+
+    The result maps each file's name in a backup to its path. The data directory is left out.
+    """
     return {name: path for name, path in _configured(settings).items() if name != _DATA}
 
 

@@ -45,7 +45,9 @@ def serve(
     If `attended` is true, the broker stops when its terminal is closed. Any error that keeps the
     broker from starting or running is raised.
     """
-    former: list[ServerSettings] = []  # the settings to fall back to until a server is ready
+    # During a restart, this holds the previous settings, as a fallback until the new broker is
+    # ready.
+    former: list[ServerSettings] = []
     with server_present(settings.storage.directory):
         while True:
             try:
@@ -111,7 +113,9 @@ async def _serve(
         broker = assemble(settings, logs, config)
         try:
             await broker.run(ready=serves, stop=stop)
-            if broker.move is not None and settings.engine.kind == "rabbitmq":  # no journal is left
+            # If the queues were just moved to RabbitMQ, the journal may be gone. Update the marker
+            # files, which tell the next start what data to expect.
+            if broker.move is not None and settings.engine.kind == "rabbitmq":
                 marker.record(settings, config, broker.context.catalog.identity)
             return not asked and any(each.done() for each in watching)
         finally:

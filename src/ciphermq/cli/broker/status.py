@@ -61,11 +61,11 @@ def _local_expiry_warnings(access: ConnectionOptions) -> list[str]:
 
     deployment = Deployment(home_directory(access.home))
     found = []
-    with suppress(CipherMQError):  # the CA may be on another machine, as it should
+    with suppress(CipherMQError):  # the CA is often on another machine
         found += warnings_of(deployment, deployment.authority().revocation_list())
     for path in deployment.identity_directories():
         if path.name == (access.identity or ADMINISTRATOR):
-            continue  # its warnings were printed when its keys were opened
+            continue  # this is the command's own identity, whose warnings were already printed
         try:
             about = describe(path)
         except CipherMQError as error:

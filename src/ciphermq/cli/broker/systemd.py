@@ -45,7 +45,8 @@ def executable(name: str, module: str) -> list[str]:
 
 def hardening(paths: Sequence[Path]) -> str:
     """Return the settings that hide the rest of the machine, but leave `paths` reachable."""
-    needed = [*paths, Path(sys.base_prefix)]  # a virtual environment uses another Python's files
+    # A virtual environment also needs the files of the Python installation that it was made from.
+    needed = [*paths, Path(sys.base_prefix)]
 
     def inside(places: Iterable[Path]) -> bool:
         return any(path.is_relative_to(place) for path in needed for place in places)
@@ -138,7 +139,7 @@ def _is_permitted(user: str, directory: Path, permission: int) -> bool:
     import pwd
 
     uid, groups = int(user) if user.isdigit() else None, []
-    with suppress(KeyError):  # a user that is yet to be made owns nothing
+    with suppress(KeyError):  # the user may not exist yet, and then owns nothing
         entry = pwd.getpwnam(user)
         uid, groups = entry.pw_uid, os.getgrouplist(user, entry.pw_gid)
     try:

@@ -169,7 +169,7 @@ def moment(milliseconds: int | None) -> str | None:
     try:
         when = datetime.fromtimestamp(milliseconds / 1000, UTC)
     except (ValueError, OverflowError, OSError):
-        return f"{milliseconds} ms"  # not a valid date, so the broker's value is wrong
+        return f"{milliseconds} ms"  # out of range for a date, so show the raw number
     return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 

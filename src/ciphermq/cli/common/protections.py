@@ -66,7 +66,7 @@ def of_identity(path: Path, described: Mapping[str, Any]) -> list[Protection]:
     try:
         crls = [RevocationList(der, authorities) for der in directory.crls()]
     except RevocationListStale:
-        crls = []  # the identity's warnings name the cause
+        crls = []  # count a bad CRL as missing; `identity show` prints a warning about it
     on_token = settings.custody == files.PKCS11
     return [
         *_of_certificate(directory.certificate(), crls, settings.name),

@@ -29,7 +29,7 @@ class DurationParser:
     forever: bool = False
     """Whether ``inf`` and ``forever`` are allowed."""
 
-    __name__ = "duration"  # Typer reads a parser's name
+    __name__ = "duration"  # Typer expects a parser to have a function's `__name__`
 
     def __call__(self, typed: str | float) -> float:
         """Parse what was typed. Typer passes the option's default through here too."""

@@ -88,7 +88,8 @@ class DevProcess:
         finally:
             for prompt in self._prompts:
                 prompt.cancel()
-            # macOS raises PermissionError for a group that has only zombies.
+            # macOS raises PermissionError if all processes of the group have already exited but are
+            # not reaped yet.
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             await asyncio.wait([self.ended])

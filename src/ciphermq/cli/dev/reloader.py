@@ -123,7 +123,7 @@ class ServiceReloader:
             change.cancel()
 
     async def _grant_access(self, process: DevProcess, name: str, senders: list[str]) -> None:
-        clients = filter(ids.is_client_id, senders)  # not patterns and groups
+        clients = filter(ids.is_client_id, senders)  # patterns and groups get no identity
         await self._deployment.add_identities([name, *clients])
         process.send(
             {"identity": str(self._deployment.identity(name)), "url": self._deployment.url}

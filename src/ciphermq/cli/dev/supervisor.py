@@ -37,7 +37,8 @@ class DevSupervisor:
     async def run(self, directories: Sequence[Path]) -> int:
         """Run all processes, watch `directories` for changed code, and return the exit status."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # nohup
+            # Under nohup, SIGHUP is ignored, and it must stay ignored.
+            if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
                 asyncio.get_running_loop().add_signal_handler(number, self._on_signal)
         work = [self._stopping.wait(), self._show_page(), *map(self._run_service, self._services)]
         if self._services:

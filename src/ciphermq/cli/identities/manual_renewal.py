@@ -159,7 +159,7 @@ def _expiring(authority: CaDirectory, among: list[str]) -> list[str]:
 
 def _file_for(deployment: Deployment, name: str, out: Path | None) -> Path | None:
     """Return the new file for an identity's certificate, or None if no file is needed."""
-    is_here = _is_here(deployment, name)  # also checks the name
+    is_here = _is_here(deployment, name)  # this also raises an error for an invalid name
     if out is None:
         return None if is_here else check_new(Path(f"{name}.signed"))
     return check_new(out / f"{name}.signed" if out.is_dir() else out)

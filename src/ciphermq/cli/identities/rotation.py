@@ -75,7 +75,9 @@ def schedule(
         try:
             settings = IdentitySettings.read(path)
         except ConfigError:
-            settings = IdentitySettings.read(path, given)  # the new values may repair the file
+            # The file's rotation values may be invalid, so read it again with the values of the
+            # options in their place.
+            settings = IdentitySettings.read(path, given)
         before = structs.asdict(settings.rotation or RotationSettings())
         try:
             rotation = RotationSettings(**(before | given))

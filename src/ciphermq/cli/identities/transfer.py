@@ -70,7 +70,8 @@ def export(
     from ciphermq.client.identity import enrol, files, lookup
 
     path = lookup.find_for_client(name, home)
-    name = files.IdentitySettings.read(path).name  # the directory may have any name
+    # The argument may have been a directory, so take the identity's real name from its settings.
+    name = files.IdentitySettings.read(path).name
     file = check_new(file or Path(f"{name}.identity"))
     phrase = None
     if not no_passphrase:

@@ -17,7 +17,7 @@ from ciphermq.errors import BatchTooLarge
 from ciphermq.protocol.body import HEAD_SIZE, MESSAGE_OVERHEAD
 
 READ_SIZE: Final = limits.MIB
-"""The bytes read at once: far more than a batch holds, so that lines are handled in bulk."""
+"""How many bytes are read at once. The size is large, so that many lines are handled together."""
 
 LONGEST_PAYLOAD: Final = limits.MAX_PLAINTEXT - HEAD_SIZE - MESSAGE_OVERHEAD
 """The largest payload of a message without headers, in bytes."""

@@ -48,7 +48,7 @@ def _is_script(file: Path, package: str) -> bool:
     try:
         tree = ast.parse(file.with_suffix(".py").read_bytes())
     except (OSError, SyntaxError, ValueError):
-        return False  # the import reports this error
+        return False  # importing the file will fail too, and report the error
     imported: set[str] = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):

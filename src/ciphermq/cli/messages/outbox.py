@@ -41,7 +41,7 @@ group = typer.Typer(
     help="Relay an Outbox, and retry, resend or cancel its messages.",
 )
 
-_SQLITE_URL = "sqlite:///"  # `Service` takes such a DATABASE_URL too
+_SQLITE_URL = "sqlite:///"  # accepted before a file's path, as in a `Service`'s DATABASE_URL
 
 DatabaseArgument = Annotated[
     str,

@@ -28,7 +28,7 @@ class OutboxHints:
     """Writes the commands for one Outbox."""
 
     def __init__(self, database: str, *, is_postgres: bool) -> None:
-        """`database` is the argument that the operator has given."""
+        """Prepare commands for `database`, the file or address that the operator has typed."""
         self.login_note = ""
         """A note on how to supply the database's password, if the printed commands omit it."""
         self._database = shlex.quote(database)

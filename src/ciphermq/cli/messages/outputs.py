@@ -73,7 +73,7 @@ class StreamOutput:
     def _is_named_file(self) -> bool:
         try:
             status = os.fstat(self._stream.fileno())
-        except OSError:  # a stream in memory
+        except OSError:  # an in-memory stream has no file descriptor
             return False
         return stat.S_ISREG(status.st_mode) and status.st_nlink > 0
 

@@ -49,7 +49,7 @@ class V1KeyCache:
         self._cache = FetchCache(fetch, lifetime, max_entries)
 
     async def key(self, client: str) -> bytes:
-        """Return the pinned key of `client`, from the cache if possible.
+        """Return the key of `client` that a person has confirmed, from the cache if possible.
 
         Raises `KeyNotPinned`, `PinnedKeyChanged`, or an error of `fetch`.
         """

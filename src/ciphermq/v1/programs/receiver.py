@@ -83,7 +83,7 @@ class _Acks:
 
 
 class V1Receiver:
-    """Runs one receiver. The count in `received` is valid however the run ends."""
+    """Runs one receiver. `received` counts the new messages, and is right even after an error."""
 
     def __init__(
         self,
@@ -278,7 +278,7 @@ class V1Receiver:
                     message_id=message.message_id,
                 )
             elif self._full(len(fresh)):
-                continue  # left on the server for the next run
+                continue  # --count is reached, so leave the message on the server
             elif (received := self._opened(message)) is not None:
                 fresh[message.message_id] = received
             else:
