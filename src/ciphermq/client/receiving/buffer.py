@@ -123,7 +123,7 @@ class ReceiveBuffer:
     @property
     def one_thread(self) -> bool:
         """Whether the receiver has an Inbox that only one thread may use."""
-        return self.inbox is not None and not self.inbox.is_thread_safe
+        return self.inbox is not None and not self.inbox.is_thread_safe()
 
     # --- delivering -----------------------------------------------------------------------------
 

@@ -66,8 +66,6 @@ class InboxBase(ABC):
 
     store_payloads: bool
     duplicates: int
-    is_thread_safe = False
-    """Internal: whether the threads of a blocking receiver may share this Inbox."""
     _trusts_entries = False
 
     def __init_subclass__(cls) -> None:
@@ -140,6 +138,13 @@ class InboxBase(ABC):
         Returns the batch, or None if none is due.
         """
         return None
+
+    def is_thread_safe(self) -> bool:
+        """Internal: say whether the threads of a blocking receiver may share this Inbox.
+
+        Returns True if they may.
+        """
+        return False
 
     def trust_entries(self) -> None:
         """Internal: let `admit` pass the first delivery of a single message without asking the

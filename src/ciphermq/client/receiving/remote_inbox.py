@@ -20,7 +20,8 @@ T = TypeVar("T")
 class RemoteInbox(InboxBase):
     """An Inbox that any thread may use, and whose methods have asynchronous variants."""
 
-    is_thread_safe = True
+    def is_thread_safe(self) -> bool:
+        return True
 
     @abstractmethod
     def is_outage(self, error: BaseException, message_id: str = "") -> bool:

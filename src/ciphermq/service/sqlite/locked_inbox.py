@@ -20,11 +20,12 @@ T = TypeVar("T")
 class LockedInbox(Inbox):
     """Lets one thread at a time use the connection, in the methods that a receiver calls."""
 
-    is_thread_safe = True
-
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection_lock = threading.RLock()
         super().__init__(connection)
+
+    def is_thread_safe(self) -> bool:
+        return True
 
     def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
         with self._connection_lock:
