@@ -76,7 +76,7 @@ class RemoteClock:
     """
 
     def __init__(self, said_ms: int, machine: str) -> None:
-        """Start from the other machine's reading `said_ms`. Errors refer to it as `machine`."""
+        """Start from the time `said_ms` that the other machine reported. `machine` is its name."""
         self._offset_ms = said_ms - source.clock_gettime_ns(_STEADY) // 1_000_000
         self._machine = machine
 

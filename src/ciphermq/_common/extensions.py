@@ -71,7 +71,7 @@ class Seam(Generic[T]):
 
 @cache
 def registrations() -> Mapping[str, Mapping[str, str]]:
-    """Return the registrations of all installed extensions, as ``{seam: {key: "module:name"}}``."""
+    """Read every extension's ``extension.toml``, as ``{table: {key: "module:name"}}``."""
     seams: dict[str, dict[str, str]] = {}
     for manifest in sorted(Path(__file__).parents[1].glob(f"*/{_MANIFEST}")):
         for seam, targets in tomllib.loads(manifest.read_text(encoding="utf-8")).items():

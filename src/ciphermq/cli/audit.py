@@ -153,7 +153,7 @@ def show(
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Print the entries of a trail, oldest first; with --json as they are stored."""
+    """Print an audit trail's entries, oldest first. --json prints the stored lines unchanged."""
     from ciphermq._common.audit.verify import read_trail
 
     for path, read in read_trail(_find_trail(directory, home_directory(home))):

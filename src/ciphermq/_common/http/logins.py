@@ -17,7 +17,7 @@ from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 
 HTTP_LOGIN_LIFETIME: Final = 12 * 3600.0  # limit
-"""How long an administrator's login on the page is valid: a working day."""
+"""How long an administrator's login on the operators' web page is valid: a working day."""
 
 HTTP_LOGINS: Final = 1000  # limit
 """Maximum number of unused login links, and separately of logins, on the operators' page. A further

@@ -45,7 +45,7 @@ def full_name(prefix: str, family: Family) -> str:
 def render(
     prefix: str, families: Sequence[Family], values: Mapping[str, Values | Histogram]
 ) -> bytes:
-    """Render the metrics page. A family without values is listed with its help text."""
+    """Render the metrics for Prometheus. A metric without values gets only its help text."""
     registry = CollectorRegistry()
     registry.register(_Page(prefix, families, values))
     return generate_latest(registry)

@@ -104,7 +104,7 @@ class PendingWriteRow:
         return None if row is None else PendingWrite(int(row[0]), *row[1:])
 
     def store(self, write: PendingWrite) -> None:
-        """Commit the record of a write that is about to begin."""
+        """Store and commit the description of a write to the file, before the write begins."""
         self._database.execute(
             "INSERT OR REPLACE INTO ciphermq_pending_writes VALUES (?, ?, ?, ?, ?)",
             (self._path, str(write.inode), write.offset, write.size, write.checksums),

@@ -63,7 +63,7 @@ class File(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """The contents of a backup. `files` lists them by their paths in the backup."""
+    """The list of a backup's contents. `files` maps each file's path to its size and hash."""
 
     made: str
     software: str

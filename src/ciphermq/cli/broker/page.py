@@ -1,4 +1,4 @@
-"""``ciphermq page``: a link that opens the broker's page as an administrator."""
+"""``ciphermq page``: print a link that logs an administrator in to the broker's web page."""
 
 from __future__ import annotations
 

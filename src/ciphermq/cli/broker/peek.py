@@ -119,8 +119,9 @@ async def read_batches(
 ) -> tuple[list[dict[str, Any]], str]:
     """Return `count` batches of a queue, or all if `count` is None, together with a note.
 
-    Ids and times are formatted for people. The note is empty unless there are more batches, in this
-    queue or in the dead-letter queues of its owner's topics.
+    Ids and times are formatted for people. The note tells the user where to find further batches,
+    either in this queue or among the dead letters of the same client's topics. It is empty if there
+    are none.
     """
     from ciphermq.client.dead_letters import broker_ids
     from ciphermq.protocol.ids import message_id

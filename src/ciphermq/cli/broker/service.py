@@ -370,7 +370,7 @@ def _directories_to_make_passable(unit: systemd.Unit) -> list[Path]:
 
 
 def _has_only_private_entries(directory: Path) -> bool:
-    """Return whether other users could read nothing in `directory`, and warn if they could."""
+    """Return whether every entry of `directory` is private to its owner, and warn if one is not."""
     for entry in directory.iterdir():
         if entry.name == "identities":
             continue  # installing another unit may have made this directory readable

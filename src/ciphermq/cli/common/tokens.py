@@ -1,4 +1,4 @@
-"""Options of the commands that use a hardware token, and the token that they select."""
+"""Defines the options that select a hardware token, and opens the selected token."""
 
 from __future__ import annotations
 

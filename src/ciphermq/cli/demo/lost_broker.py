@@ -50,7 +50,7 @@ _BACKLOG_FRACTION: Final = 0.1
 """The fraction of all orders that waits in the broker's queue when its data is deleted."""
 _POLL_INTERVAL: Final = 0.02
 _STALL_TIMEOUT: Final = 180.0
-"""Seconds without any progress after which the run fails, even on a slow machine."""
+"""Seconds without any progress after which the demo fails. Slow machines need a long time."""
 
 
 class PaymentCheck(msgspec.Struct, frozen=True):

@@ -34,7 +34,7 @@ killed after the receiver, so that one receiver sees and counts all redeliveries
 """
 _POLL_INTERVAL: Final = 0.005
 _STALL_TIMEOUT: Final = 120.0
-"""Seconds without any progress after which the run fails, even on a slow machine."""
+"""Seconds without any progress after which the demo fails. Slow machines need a long time."""
 
 
 class DemoResult(msgspec.Struct, frozen=True):

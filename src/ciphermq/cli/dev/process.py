@@ -31,7 +31,7 @@ that the process started may hold the pipe open.
 
 
 class DevProcess:
-    """A process that runs `child`, in a process group of its own."""
+    """A child process of ``ciphermq dev`` (the broker or a service), in its own process group."""
 
     def __init__(
         self,
@@ -102,7 +102,7 @@ async def started(
     show: Callable[[str], None],
     ask: Callable[[str], Awaitable[str]] | None = None,
 ) -> AsyncIterator[DevProcess]:
-    """Run `child` with the arguments `words` during the block.
+    """Run a child process during the block: the service that `words` names, or else the broker.
 
     `show` gets each line that the process prints. `ask` gets each prompt, and returns the answer.
     """

@@ -307,10 +307,11 @@ def export(
     folder: Annotated[Path, typer.Argument(help="The folder. It is made if it is missing.")],
     as_json: JsonOption = False,
 ) -> None:
-    """Write your own signed key record into a folder that sealing proxies and `ciphermq.amqp` read.
+    """Export your signed public key to a folder, for programs that encrypt through RabbitMQ.
 
-    The folder also gets the records of your groups, and your CRLs. None of it is
-    secret."""
+    Sealing proxies and `ciphermq.amqp` read receivers' keys from such a folder. It also gets the
+    public keys of your groups, and your CRLs. None of it is secret.
+    """
     export_records = RECORD_EXPORTS.get("amqp", needed_by="ciphermq keys export", extension="amqp")
     written = export_records(load_identity(access), folder)
     names = ", ".join(str(path) for path in written)

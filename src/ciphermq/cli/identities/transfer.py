@@ -66,7 +66,7 @@ def export(
     no_passphrase: NoPassphraseOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Write all that a client's machine needs to one file, with a passphrase of its own."""
+    """Export an identity to one file for another machine, encrypted with a new passphrase."""
     from ciphermq.client.identity import enrol, files, lookup
 
     path = lookup.find_for_client(name, home)
@@ -131,8 +131,9 @@ def mount(
                 "the state directory of the former one, or a copy of it"
             )
         check_new(state / place)
-        # Create the state directory first. If that failed after the mount was written, a second
-        # attempt would find the mount in its way.
+        # Create the --state directory before writing `directory`. In the other order, a failure
+        # here would leave `directory` behind, and a second attempt would be refused because it
+        # exists.
         with disk.writing(state):
             disk.make_private_directory((state / place).parent)
     try:

@@ -101,9 +101,9 @@ class InputPosition:
         return self._stored is not None or self.messages > 0
 
     async def find(self, source: Input) -> None:
-        """Move `source` to where the last run stopped, if there was one.
+        """Skip the part of `source` that earlier runs of ``ciphermq send`` have already read.
 
-        Raises `StoreError` if it is not the same input.
+        Raises `StoreError` if that part has changed since.
         """
         if self._stored is None:
             return

@@ -52,7 +52,11 @@ class InputMoves:
     """Recognises an input file that has moved, so that sending resumes where it stopped."""
 
     def __init__(self, outbox: Outbox, file: Path, key_of: Callable[[str], str]) -> None:
-        """`file` is the Outbox's file. `key_of` maps a path to the key of its stored position."""
+        """Create the table of known input files, if `outbox` lacks it.
+
+        `file` is the Outbox's file. `key_of` maps an input's path to the key under which the Outbox
+        stores how far that input was sent.
+        """
         self._outbox = outbox
         self._folder = file.resolve().parent
         self._key_of = key_of
@@ -130,7 +134,7 @@ class InputMoves:
         return await bytes_sent(path, self._position(former)) > 0
 
     def _stored_inputs(self) -> list[_StoredInput]:
-        """Return the files that were sent to the same destination, the furthest position first."""
+        """Return the files that were sent to this run's destination, most bytes sent first."""
         with self._outbox.transaction() as database:
             rows = database.execute(
                 "SELECT source, offset, head, from_outbox, inode, modified_ns"
@@ -141,7 +145,7 @@ class InputMoves:
         return [each for key, each in inputs if key == self._key_of(each.path)]
 
     def _move(self, former: str | None, path: str) -> None:
-        """Move the position and the record of `former` to `path`, if there is a former path."""
+        """Transfer all that the Outbox stores about the input `former`, if any, to `path`."""
         if former is None:
             return
         with self._outbox.transaction() as database:

@@ -43,7 +43,7 @@ async def follow_rotation(path: str, position_of: Callable[[str], InputPosition]
 
 
 async def bytes_sent(path: str, position: InputPosition) -> int:
-    """Return the offset of `position` if the file begins with the bytes sent so far, or else 0."""
+    """Return how many bytes `position` counts as sent, or 0 if `path` doesn't begin with them."""
     if not position.begun or not os.path.isfile(path):  # noqa: ASYNC240, PTH113 - it never raises
         return 0
     try:

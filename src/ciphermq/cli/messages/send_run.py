@@ -1,4 +1,4 @@
-"""The work of ``ciphermq send``: sends directly, or through an Outbox that remembers the position.
+"""The work of ``ciphermq send``: sends directly, or through an Outbox so that it can resume.
 
 Without an Outbox, a regular file is sent in bulk, since all of it is there. Lines from a pipe are
 sent as they come, after each read: a line that was just written must not wait for a thousand more.
@@ -63,7 +63,7 @@ class SendRunType(Protocol):
         """Raise `UsageError` if the plan has an option that these `receivers` don't support."""
 
     def __call__(self, plan: SendPlan, source: Input, advance: Advance | None) -> DirectRun:
-        """Make a run."""
+        """Return an object that sends `source` as `plan` says, and reports to `advance`."""
 
 
 SEND_RUNS: Final = Seam[SendRunType]("send_runs")

@@ -138,7 +138,7 @@ class V1Sender:
     # --- keys -------------------------------------------------------------------------------
 
     async def _fetch_keys(self) -> None:
-        """Get the receivers' keys from the server, or else from an earlier run."""
+        """Get the receivers' keys from the server, or else from the files of an earlier run."""
         wanted = list(dict.fromkeys(self._file.receiver_client_ids))
         failure: TransportError | None = None
         for attempt in range(self._pace.max_retries):

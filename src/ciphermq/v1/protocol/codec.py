@@ -253,7 +253,7 @@ def longest_reply(line: bytes | bytearray) -> int:
 
 
 def reply_too_long(line: bytes | bytearray) -> NoReturn:
-    """Raise `FrameTooLarge` for a line that begins with these bytes."""
+    """Raise `FrameTooLarge` for an overlong reply that begins with the bytes `line`."""
     raise FrameTooLarge(f"the server sent a line of more than {longest_reply(line)} bytes")
 
 
