@@ -11,9 +11,10 @@ import sys
 import textwrap
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
-from zmq_kit import SOON, client, nobody, server
+from zmq_kit import SOON, client, met, nobody, server
 
 import zmq
 from ciphermq.errors import TlsFailed
@@ -111,6 +112,31 @@ def test_a_refusal_before_the_first_call_is_raised_by_that_call(certificates):
         until(lambda: ended, "there was no handshake")
         with pytest.raises(TlsFailed):
             dealer.recv(timeout=SOON)
+
+
+def can_listen(port):
+    with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        return True
+    return False
+
+
+@pytest.mark.parametrize("side", ["router", "dealer"])
+def test_a_close_that_runs_out_of_time_does_not_block_later_closes(certificates, side):
+    """One thread of ZeroMQ releases all closed sockets of a context, and with them their ports."""
+    with zmq.Context() as context:
+        for _ in range(5):
+            with (
+                TlsRouter(server(certificates), context=context) as router,
+                TlsDealer(client(certificates), server_name="localhost", context=context) as dealer,
+            ):
+                router.bind(address := f"tcp://127.0.0.1:{(port := free_port())}")
+                dealer.connect(address)
+                met(router, dealer)
+                dealer.send(b"never received")
+                (router if side == "router" else dealer).socket.close(linger=0)
+                dealer.close(0)
+                router.close(0)
+            until(partial(can_listen, port), "the closed router's port is free", seconds=SOON)
 
 
 # --- the end of the program ----------------------------------------------------------------------

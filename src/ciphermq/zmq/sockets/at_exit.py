@@ -128,6 +128,11 @@ class _Closing:
 
         The monitor stops when ZeroMQ has sent what is in the socket's queue. `Context.term` would
         wait for that too, but it would also wait for the application's other sockets.
+
+        The monitor subscribes to no event. We close our end of the monitor at the deadline, and
+        ZeroMQ would then block forever as it sends an event. The blocked thread is the one that
+        releases all closed sockets of the context, so their ports would stay bound. Instead,
+        `writes` notices that ZeroMQ closes its own end of the monitor together with the socket.
         """
         seconds = 0.0 if sock.socket.closed else sock._end.time_to_write()
         if not seconds:
@@ -137,8 +142,8 @@ class _Closing:
         address = f"inproc://ciphermq-exit-{os.urandom(8).hex()}"
         try:
             self._monitor = zmq.Socket(sock.socket.context, zmq.PAIR)
+            sock.socket.monitor(address, events=0)
             self._monitor.connect(address)
-            sock.socket.monitor(address, zmq.EVENT_MONITOR_STOPPED)
         except zmq.ZMQError:
             self._end_watch()
 
@@ -150,7 +155,8 @@ class _Closing:
             if self._monitor is None:
                 return False
             try:
-                stopped = bool(int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN)
+                # A PAIR is writable for as long as its peer is open.
+                stopped = not int(self._monitor.get(zmq.EVENTS)) & zmq.POLLOUT
             except zmq.ZMQError:  # its context is terminated
                 stopped = True
             if stopped or time.monotonic() >= self.deadline:
