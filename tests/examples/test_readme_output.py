@@ -16,6 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
     "example",
     [
         "pubsub",
+        pytest.param("celery_beat", marks=pytest.mark.extended),
         pytest.param("django_celery", marks=pytest.mark.extended),
         pytest.param("django_service", marks=pytest.mark.extended),
         pytest.param("flask_service", marks=pytest.mark.extended),

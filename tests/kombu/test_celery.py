@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -18,7 +17,7 @@ from support.background import background_broker
 from support.broker import Broker
 from support.deployment import make_deployment
 from support.engines import Engine
-from support.pages import DOCS
+from support.pages import DOCS, blocks
 
 pytestmark = [
     pytest.mark.both_engines,
@@ -30,9 +29,7 @@ pytestmark = [
 SECRET = "the argument that nobody else may read"
 SOON = 180.0
 
-TASKS, CALLS = re.findall(
-    r"^```python\n(.*?)^```$", (DOCS / "guides/celery.md").read_text(), re.M | re.S
-)
+TASKS, CALLS = blocks(DOCS / "guides/celery.md", "python", "Use CipherMQ as Celery's broker")
 
 MORE_TASKS = """
 import os, time
