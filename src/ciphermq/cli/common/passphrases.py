@@ -102,7 +102,11 @@ def existing(
     if not needed:
         return None
     phrase = given(file)
-    return phrase if phrase is not None else _ask(f"Passphrase of {what}")
+    if phrase is not None:
+        return phrase
+    if given is given_for_identity:  # `--passphrase-file` is then the CA's
+        return _ask(f"Passphrase of {what}", "--identity-passphrase-file", IDENTITY_VARIABLE)
+    return _ask(f"Passphrase of {what}")
 
 
 def unlock(
@@ -172,11 +176,17 @@ def warn_unprotected(keys: str) -> None:
         )
 
 
-def _ask(prompt: str, *, confirm: bool = False) -> str:
+def _ask(
+    prompt: str,
+    option: str = "--passphrase-file",
+    variable: str = PASSPHRASE_VARIABLE,
+    *,
+    confirm: bool = False,
+) -> str:
     if not can_ask():
         raise PassphraseError(
             f"{prompt[0].lower()}{prompt[1:]}: there is no terminal; give it with "
-            f"--passphrase-file or in {PASSPHRASE_VARIABLE}, or set {PASSPHRASE_VARIABLE}_COMMAND"
+            f"{option} or in {variable}, or set {variable}_COMMAND"
         )
     _check_no_typeahead(prompt)
     return str(typer.prompt(prompt, hide_input=True, confirmation_prompt=confirm, err=True))
