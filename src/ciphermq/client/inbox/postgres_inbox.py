@@ -166,15 +166,18 @@ class PostgresInbox(RemoteInbox):
         )
 
     @contextmanager
-    def transaction_for(self, connection: C, work: TransactionWork) -> Iterator[C]:
+    def transaction_for(
+        self, connection: C, work: TransactionWork, handler_timeout: float = 0
+    ) -> Iterator[C]:
         """Internal: do what `transaction` does, for a caller that reads the outcome from `work`.
 
+        With a service's `handler_timeout`, PostgreSQL lets the transaction last at least so long.
         Yields `connection`, inside a transaction.
         """
         application = self._application
         seq = tables.new_seq()
         claimed = [*work.asked]
-        joined = self._joined_entry(claimed, seq)
+        joined = self._joined_entry(claimed, seq, handler_timeout)
         has_begun = False
         with work:
             try:
@@ -182,7 +185,8 @@ class PostgresInbox(RemoteInbox):
                     if guard.has_made_joined_write:
                         work.leave_out([0])
                     else:
-                        work.leave_out(application.run(connection, self._claim(claimed, seq)))
+                        claim = self._claim(claimed, seq, handler_timeout)
+                        work.leave_out(application.run(connection, claim))
                     has_begun = self._writing.open = True
                     try:
                         yield connection
@@ -200,7 +204,9 @@ class PostgresInbox(RemoteInbox):
                 raise
 
     @asynccontextmanager
-    async def transaction_for_async(self, connection: C, work: TransactionWork) -> AsyncIterator[C]:
+    async def transaction_for_async(
+        self, connection: C, work: TransactionWork, handler_timeout: float = 0
+    ) -> AsyncIterator[C]:
         """Internal: do what `transaction_for` does, on an asynchronous connection.
 
         Yields `connection`, inside a transaction.
@@ -208,7 +214,7 @@ class PostgresInbox(RemoteInbox):
         application = self._application
         seq = tables.new_seq()
         claimed = [*work.asked]
-        joined = self._joined_entry(claimed, seq)
+        joined = self._joined_entry(claimed, seq, handler_timeout)
         has_begun = False
         with work:
             try:
@@ -216,7 +222,7 @@ class PostgresInbox(RemoteInbox):
                     if guard.has_made_joined_write:
                         work.leave_out([0])
                     else:
-                        claim = self._claim(claimed, seq)
+                        claim = self._claim(claimed, seq, handler_timeout)
                         work.leave_out(await application.run_async(connection, claim))
                     has_begun = True
                     yield connection
@@ -231,7 +237,9 @@ class PostgresInbox(RemoteInbox):
                     mark_as_before_block(error)
                 raise
 
-    def _joined_entry(self, work: tables.Work, seq: int) -> JoinedWrite | None:
+    def _joined_entry(
+        self, work: tables.Work, seq: int, handler_timeout: float
+    ) -> JoinedWrite | None:
         """Return the write that records `work` together with ``BEGIN``, or None if there is none.
 
         Only a service's connections support such writes, so this base class always returns None.
@@ -264,8 +272,10 @@ class PostgresInbox(RemoteInbox):
             self._application.run(connection, tables.confirm(work))
         return is_new
 
-    def _claim(self, work: tables.Work, seq: int = 0) -> Operation[list[Bitmap]]:
-        return tables.claim(work, sightings_of(work), self._now_ms(), seq)
+    def _claim(
+        self, work: tables.Work, seq: int = 0, handler_timeout: float = 0
+    ) -> Operation[list[Bitmap]]:
+        return tables.claim(work, sightings_of(work), self._now_ms(), seq, handler_timeout)
 
     def prune(self) -> int:
         """Forget the messages that were done `remember` ago. Receivers also do this, in steps.

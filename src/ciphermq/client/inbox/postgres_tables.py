@@ -21,6 +21,7 @@ from operator import itemgetter
 from typing import Final, NamedTuple, TypeVar
 
 from ciphermq._common import chance
+from ciphermq.client.database import timeouts
 from ciphermq.client.database.guard import JoinedWrite
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.database.schema import TableSet
@@ -132,8 +133,8 @@ _HAS_OTHERS: Final = """
 It is NULL in serialisable transactions, which would conflict over this read. The ORDER BY makes the
 plan use the index, even a plan that was made while the table was empty.
 """
-_PREPARE_NEW_ENTRY: Final = """
-    PREPARE ciphermq_new_entry (text, text, text, int, text, text, bigint, bigint, boolean) AS
+_PREPARE_NEW_ENTRY: Final = f"""
+    PREPARE ciphermq_new_entry (text, text, text, int, text, text, bigint, bigint, boolean, int) AS
     WITH message AS (
         SELECT decode($1, 'hex') AS batch_id, convert_from(decode($2, 'hex'), 'UTF8') AS sender,
             convert_from(decode($3, 'hex'), 'UTF8') AS queue
@@ -151,8 +152,8 @@ _PREPARE_NEW_ENTRY: Final = """
         INSERT INTO ciphermq_inbox_sighting (queue, sighting, seq) OVERRIDING SYSTEM VALUE
         SELECT queue, decode($6, 'hex'), $7 FROM entered WHERE $6 <> ''
     )
-    SELECT FROM entered
-"""
+    SELECT {timeouts.raising_columns("$10")} FROM entered
+"""  # noqa: S608 - constants
 """Combines `_MARK_ONE` and the checks of `done_before` in one statement. It inserts nothing if the
 message is done, if it may have been forgotten, or if its batch id must be new and is not.
 """
@@ -291,9 +292,16 @@ class Marks(NamedTuple):
 
 
 def mark(
-    work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0, searches: bool = False
+    work: Work,
+    sightings: Sequence[Sighting],
+    now_ms: int,
+    seq: int = 0,
+    searches: bool = False,
+    timeout: float = 0,
 ) -> Operation[Marks]:
-    """Record that these messages are done. With `searches`, also fill `Marks.with_others`."""
+    """Record that these messages are done. With `searches`, also fill `Marks.with_others`. With a
+    handler's `timeout`, also make PostgreSQL let the transaction last for that many seconds.
+    """
     seq = seq or new_seq()
     parts = sorted(
         (*_key(origin, queue), *span, origin.digest[:SHORT_DIGEST])
@@ -303,6 +311,8 @@ def mark(
     )
     queues, encoded = [it.queue for it in sightings], list(map(seen_numbers.encode, sightings))
     more = _HAS_OTHERS if searches else ""
+    if timeout:
+        more += f", {timeouts.raising_columns(timeouts.milliseconds(timeout))}"
     match parts:
         case [(batch_id, sender, queue, low, high, digest)] if (
             sender and high - low == 1 and len(sightings) <= 1
@@ -322,18 +332,19 @@ def mark(
 
 
 def claim(
-    work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0
+    work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0, timeout: float = 0
 ) -> Operation[list[Bitmap]]:
     """Mark these messages as done, and return for each batch the messages that were done before.
 
     Raises `BatchTooOld` or `DuplicateConflict`, after which the caller must roll back.
     """
-    return (yield from done_before(work, (yield from mark(work, sightings, now_ms, seq))))
+    marks = yield from mark(work, sightings, now_ms, seq, timeout=timeout)
+    return (yield from done_before(work, marks))
 
 
-def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int) -> JoinedWrite | None:
+def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int, timeout: float) -> JoinedWrite | None:
     """Return a write that does the work of `claim` for a single message at its first delivery, or
-    None if these messages need `claim` itself.
+    None if these messages need `claim` itself. `timeout` is as in `mark`.
     """
     if bits.bit_count() != 1 or not origin.sender or not is_first_delivery(origin):
         return None
@@ -349,7 +360,8 @@ def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int) -> JoinedWrite | Non
         f"EXECUTE ciphermq_new_entry ('{origin.batch_id.hex()}', '{origin.sender.encode().hex()}',"
         f" '{queue.encode().hex()}', {bits.bit_length() - 1:d},"
         f" '{origin.digest[:SHORT_DIGEST].hex()}', '{sighting.hex()}', {seq:d},"
-        f" {made_ms(origin.batch_id):d}, {'true' if id_must_be_new else 'false'})"
+        f" {made_ms(origin.batch_id):d}, {'true' if id_must_be_new else 'false'},"
+        f" {timeouts.milliseconds(timeout):d})"
     )
     return JoinedWrite(_PREPARE_NEW_ENTRY, execute)
 

@@ -242,7 +242,7 @@ class PostgresDatabase(ServiceDatabase):
             try:
                 with (
                     disconnecting(call, borrowed) if is_shared else _NO_BLOCK,
-                    inbox.transaction_for(borrowed.connection, work),
+                    inbox.transaction_for(borrowed.connection, work, call.handler_timeout),
                 ):
                     progress.has_begun = True
                     self._read_only_since = None
@@ -286,7 +286,9 @@ class PostgresDatabase(ServiceDatabase):
                 sends_before = self._sends
                 try:
                     with disconnecting(call, borrowed) if is_shared else _NO_BLOCK:
-                        async with inbox.transaction_for_async(borrowed.connection, work):
+                        async with inbox.transaction_for_async(
+                            borrowed.connection, work, call.handler_timeout
+                        ):
                             progress.has_begun = True
                             self._read_only_since = None
                             # If the block fails, tasks that the handler has started may still use

@@ -50,15 +50,21 @@ class ServiceInbox(PostgresInbox):
             count = await self._own.run_async(tables.forget(self._now_ms() - remember_ms))
             yield count
 
-    def _joined_entry(self, work: tables.Work, seq: int) -> JoinedWrite | None:
+    def _joined_entry(
+        self, work: tables.Work, seq: int, handler_timeout: float
+    ) -> JoinedWrite | None:
         # The first `_claim` also checks the version of the tables, so it must not be skipped.
         if not (self._has_claimed and len(work) == 1):
             return None
-        return tables.new_entry(*work[0], seq)
+        return tables.new_entry(*work[0], seq, handler_timeout)
 
-    def _claim(self, work: tables.Work, seq: int = 0) -> Operation[list[Bitmap]]:
+    def _claim(
+        self, work: tables.Work, seq: int = 0, handler_timeout: float = 0
+    ) -> Operation[list[Bitmap]]:
         searches = any(origin.count == 1 for origin, _ in work)
-        marks = yield from tables.mark(work, sightings_of(work), self._now_ms(), seq, searches)
+        marks = yield from tables.mark(
+            work, sightings_of(work), self._now_ms(), seq, searches, handler_timeout
+        )
         self._has_claimed = True
         if marks.with_others is not None:
             self.trust_entries()

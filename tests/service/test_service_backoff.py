@@ -1,0 +1,267 @@
+"""A handler's `backoff` chooses the pause after a failure, and every delivery keeps to it."""
+
+from __future__ import annotations
+
+import math
+from datetime import timedelta
+from decimal import Decimal
+from types import SimpleNamespace
+
+import pytest
+
+from ciphermq import Message, Receipts, Service
+from ciphermq._common import limits
+from ciphermq.client.receiving import settlements
+from ciphermq.errors import UsageError
+from ciphermq.service import attempt_counts
+from ciphermq.service.attempt_counts import CrashIsolation, MessageHistory
+from ciphermq.service.backoff import HandlerBackoff
+from ciphermq.service.calls import worker
+from ciphermq.testing import InlineBroker
+from support.services import Order, bill, billing_service, invoices, place
+from support.waiting import until
+
+HOUR = 3600
+
+
+# --- the function -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("result", "seconds"),
+    [
+        (0, 0),
+        (90.5, 90.5),
+        (Decimal(7), 7),
+        (timedelta(hours=2), 2 * HOUR),
+        (timedelta(days=3), limits.DAY),
+        (math.inf, limits.DAY),
+        (2**2000, limits.DAY),
+    ],
+    ids=lambda value: f"{value}"[:12],
+)
+def test_the_result_is_capped_at_a_day(result, seconds, caplog):
+    assert HandlerBackoff(lambda _: result, "bill").pause_after(3) == seconds
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    "result", [-1, -math.inf, timedelta(seconds=-1), math.nan, None, "60", True, [1], KeyError()]
+)
+def test_an_error_or_a_result_that_is_no_duration_gets_the_default_pause(result, caplog):
+    def function(failures):
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    assert HandlerBackoff(function, "bill").pause_after(3) == 4
+    assert [each.levelname for each in caplog.records] == ["WARNING"]
+
+
+async def asynchronous(failures): ...
+
+
+@pytest.mark.parametrize("backoff", [60, [1, 2], lambda: 1, lambda a, b: 1, asynchronous])
+def test_a_backoff_that_is_no_function_of_the_failures_is_refused(backoff):
+    with pytest.raises(UsageError, match="`backoff`"):
+        billing_service().handler(senders="shop", backoff=backoff)(bill)
+
+
+# --- the stored pause ---------------------------------------------------------------------------
+
+
+class StoredPause:
+    """One message's row in a real database, with a clock that the test sets."""
+
+    def __init__(self, where, monkeypatch):
+        self.seconds = 0.0
+        self.backoff = HandlerBackoff(lambda failures: failures * HOUR, "bill")
+        self.max_tries = 3
+        self._database = Service("billing", database=where)._database
+        monkeypatch.setattr(attempt_counts, "now_ms", lambda: int((10**9 + self.seconds) * 1000))
+
+    def begin(self, copy=b"first"):
+        return self._database.update_history(self._history(copy).begin(60, CrashIsolation()))
+
+    def fail(self, delay=None):
+        return self._database.update_history(self._history(b"first").end(settlements.nack(delay)))
+
+    def _history(self, copy):
+        origin = SimpleNamespace(
+            digest=bytes(8), carrier=None, batch_id=copy, max_tries=self.max_tries
+        )
+        message = SimpleNamespace(origin=origin, sender="shop", id="1")
+        return MessageHistory("billing", message, backoff=self.backoff)
+
+
+@pytest.fixture
+def stored(file, monkeypatch):
+    return StoredPause(file, monkeypatch)
+
+
+@pytest.mark.parametrize("copy", [b"first", b"other"])
+def test_an_early_delivery_waits_for_the_rest_of_the_pause_and_uses_no_attempt(stored, copy):
+    for failures in (1, 2):
+        assert stored.fail() == settlements.release(failures * HOUR)
+        for left in range(failures * HOUR, 0, -600):
+            assert stored.begin(copy) == settlements.release(left)
+            stored.seconds += 600
+        assert stored.begin(copy) is None
+    assert stored.fail() == settlements.reject("tries")
+
+
+def test_a_random_pause_is_drawn_once(stored):
+    results = iter([HOUR, 1])
+    stored.backoff = HandlerBackoff(lambda _: next(results), "bill")
+    stored.fail()
+    stored.seconds = 100
+    assert stored.begin(b"other") == settlements.release(HOUR - 100)
+
+
+def test_the_delay_of_a_nack_replaces_the_pause(stored):
+    assert stored.fail(delay=5) == stored.begin(b"other") == settlements.release(5)
+    stored.seconds = 5
+    assert stored.begin() is None
+
+
+def test_a_call_that_never_ends_is_followed_by_a_pause_but_its_rejection_is_not(stored):
+    for unfinished in (1, 2):
+        assert stored.begin() is None
+        assert stored.begin(b"other") == settlements.release(limits.NACK_BACKOFF_MAX)
+        stored.seconds += 60  # the call's timeout
+        assert stored.begin() == settlements.release(unfinished * HOUR - 60)
+        stored.seconds += unfinished * HOUR - 60
+    assert stored.begin() is None
+    stored.seconds += 60
+    assert stored.begin() == settlements.reject("timeout")
+
+
+def test_a_wrong_clock_makes_no_pause_longer_than_a_day(stored):
+    stored.backoff = HandlerBackoff(lambda _: math.inf, "bill")
+    stored.fail()
+    stored.seconds = -10
+    assert stored.begin() == settlements.release(limits.DAY)
+    stored.seconds = -30 * limits.DAY
+    assert stored.begin() is None
+
+
+def test_a_broker_that_cannot_delay_gets_the_default_pauses_and_one_warning(stored, caplog):
+    stored.max_tries = None  # release 2.0.0a1 reports none
+    assert stored.fail() == settlements.release(1)
+    assert stored.begin() is None
+    assert len(caplog.records) == 1
+
+
+# --- whole services -----------------------------------------------------------------------------
+
+
+def failing_service(calls, is_failing, **options):
+    service = billing_service()
+
+    @service.handler(senders="shop", **{"backoff": lambda _: HOUR} | options)
+    def handle(order: Order, db):
+        calls.append(order.id)
+        if is_failing(order):
+            raise ConnectionError("the webhook is down")
+        bill(order, db)
+
+    return service
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "options", [{}, {"key": lambda order: order.id}, {"batch": 8}], ids=["plain", "key", "batch"]
+)
+def test_the_pause_holds_across_copies_and_restarts(
+    options, where, file, broker, full_groups, monkeypatch
+):
+    shop = Service("shop", database=file, receipts=Receipts(resend_after=0.05, max_attempts=None))
+    calls, early = [], []
+    chosen_delay = attempt_counts._chosen_delay
+
+    def noting(*args):
+        early.append(delay := chosen_delay(*args))
+        return delay
+
+    def wait_for_an_early_delivery():
+        before = len(early)
+        until(lambda: len(early) > before)
+        assert calls == [1]
+
+    monkeypatch.setattr(attempt_counts, "_chosen_delay", noting)
+    first = failing_service(calls, lambda order: True, **options)
+    broker.run(shop, database=file.with_name("shop.db"))
+    broker.run(first, database=where)
+    (message_id,) = place(shop, 1)
+    until(lambda: calls)
+    if "key" not in options:  # with a key, the worker holds the message and requeues its copies
+        wait_for_an_early_delivery()
+    first.stop()
+    until(lambda: first._runner is None)
+
+    broker.restart()  # the broker forgets its delays
+    second = failing_service(calls, lambda order: False, **options)
+    before = len(early)
+    broker.run(second, database=where)
+    until(lambda: len(early) > before)
+    assert calls == [1]
+    assert all(HOUR - 600 < delay <= HOUR for delay in early)
+
+    with second.transaction() as db:
+        counts = "SELECT failures, unfinished, rejected FROM ciphermq_service_attempts"
+        assert list(db.execute(counts)) == [(1, 0, 0)]
+        db.execute(f"UPDATE ciphermq_service_attempts SET at_ms = at_ms - {HOUR * 1000}")
+    broker.restart()
+    until(lambda: shop.state(message_id).status == "done")
+    assert (calls, invoices(second)) == ([1, 1], [1])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("key", [None, lambda order: order.id == 0], ids=["unkeyed", "keyed"])
+def test_more_paused_messages_than_the_prefetch_do_not_hold_up_others(
+    key, file, broker, shop, monkeypatch
+):
+    monkeypatch.setattr(worker, "SERVICE_PREFETCH", 2)
+    monkeypatch.setattr(worker, "SERVICE_KEYED_PREFETCH", 2)
+    calls = []
+    service = failing_service(calls, lambda order: order.id > 0, key=key)
+    broker.run(service, database=file)
+    for number in range(1, 7):
+        (sent,) = place(shop, number)
+        until(lambda sent=sent: shop.state(sent).status == "sent", "a batch of its own")
+    place(shop, 0)
+    until(lambda: invoices(service) == [0])
+    assert calls == ([1, 0] if key else [1, 2, 3, 4, 5, 6, 0])
+
+
+def test_the_senders_key_waits_for_the_pause_and_attempts_are_the_queues(file, broker, shop):
+    calls, asked = [], []
+
+    def backoff(failures):
+        asked.append(failures)
+        return 0.02
+
+    service = failing_service(calls, lambda order: order.id == 1, backoff=backoff)
+    broker.run(service, database=file)
+    first, _ = place(shop, 1, 2, key="customer")
+    until(lambda: invoices(service) == [2])
+    assert (calls, asked, shop.state(first).status) == ([1, 1, 1, 2], [1, 2], "rejected")
+
+
+@pytest.mark.parametrize("nacks", [False, True], ids=["raises", "nacks"])
+def test_inline_broker_retries_once_its_clock_has_passed_the_pause(nacks, file):
+    service, calls = Service("billing", database=file), []
+
+    @service.handler(senders="billing", backoff=lambda failures: failures * HOUR)
+    def handle(order: Order, db, message: Message):
+        calls.append(order.id)
+        if not nacks:
+            raise ConnectionError("the webhook is down")
+        message.nack()
+
+    with InlineBroker() as inline:
+        inline.use(service, database=file)
+        place(service, 1)
+        for advance, count in [(0, 1), (HOUR - 600, 1), (600, 2), (HOUR, 2), (HOUR, 3)]:
+            inline.run_until_idle(service, advance=advance, allow_errors=True)
+            assert len(calls) == count
