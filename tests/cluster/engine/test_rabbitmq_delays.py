@@ -7,12 +7,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, delays, messages
+from ciphermq.cluster.engine import RabbitEngine, delays, messages, reader
 from ciphermq.errors import QueueFull, Unavailable
 from ciphermq.protocol.topology import QueueSpec
-from ciphermq.server.engine.interface import PublishRequest
+from ciphermq.server.engine.interface import Delivery, PublishRequest
 from support.engine_kit import batch, consume, publish, receive
 from support.rabbitmq import Vhost
 from support.servers_kit import running
@@ -94,3 +95,34 @@ async def test_a_delayed_batch_is_kept_when_all_queues_refuse_it(
         await until_async(lambda: found._delayed._sent >= before + 3, "another attempt")
         consumer = await receive(found, waiting + 1)
         assert consumer.ids()[-1] == late.header.batch_id
+
+
+async def test_many_long_back_offs_do_not_hold_up_their_queue(
+    vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "_MAX_PREFETCH", 8)
+    monkeypatch.setattr(limits, "NACK_BACKOFF_MAX", 1)
+    async with running(vhost, topology) as found:
+        await found.declare_queue(QueueSpec("q"))
+        _, consumer = await consume(found)
+        soon, failing, last = batch(), [batch() for _ in range(20)], batch()
+        due_ms: list[int] = []
+
+        def settle(delivery: Delivery) -> None:
+            is_soon = delivery.batch_id == soon.header.batch_id
+            if delivery.batch_id == last.header.batch_id or (is_soon and due_ms):
+                found.ack(consumer, delivery.tag, None)
+                return
+            if is_soon:
+                due_ms.append(now_ms() + 4000)
+            delay_ms = 4000 if is_soon else 3_600_000
+            found.nack(consumer, delivery.tag, None, requeue=True, delay_ms=delay_ms, tried=False)
+
+        consumer.on_delivery = settle
+        await publish(found, soon, *failing, last)
+        await until_async(lambda: last.header.batch_id in consumer.ids(), "the batch behind them")
+        await until_async(lambda: consumer.ids().count(soon.header.batch_id) == 2, "the retry")
+        assert now_ms() >= due_ms[0]
+        retry = [each for each in consumer.got if each.batch_id == soon.header.batch_id][1]
+        assert retry.redelivered
+        assert len(consumer.got) == 23

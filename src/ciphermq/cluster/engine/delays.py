@@ -89,7 +89,7 @@ class DelayedBatches:
         if waits is None:
             left = self._clock.left_until(state.expires_ms)
             properties = messages.properties(
-                state, message_id, expires_in_ms=left, copies=names[1:]
+                state, message_id, expires_in_ms=left, copies=names[1:], moved=state.backs_off
             )
             await self._publisher.publish(
                 sealed, properties, exchange="", key=names[0], queues=len(names)

@@ -184,6 +184,7 @@ class RabbitEngine:
         self._tasks.start(restarting(self._losses.watch))
         self._tasks.start(restarting(self.backlog.share, self.queue_names, self._notices.send))
         self._tasks.start(restarting(self._manager.requeue_stale))
+        self._tasks.start(restarting(self._manager.relieve_crowded))
         self._tasks.start(restarting(self._held_ages.share, self._notices.send))
         self._tasks.start(restarting(self._pausing.watch))
         self._tasks.start(restarting(self._silent.watch))
@@ -316,6 +317,7 @@ class RabbitEngine:
             self._store,
             self._topology,
             self._publisher,
+            self._delayed,
             self._intake,
             self._payloads,
             self.clock,

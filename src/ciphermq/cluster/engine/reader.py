@@ -379,9 +379,15 @@ class QueueReader:
             # Batches that can't be delivered now, such as those that wait for a retry, must not use
             # up the prefetch. So add room for them.
             credit += 1 << (waiting - 1).bit_length()
-        fit = max(_MAX_PREFETCH_BYTES // self._largest, _MIN_PREFETCH)
-        wanted = min(max(credit, self._min_prefetch), fit, most)
+        wanted = min(max(credit, self._min_prefetch), self._batches_that_fit(), most)
         return wanted and wanted + self.parked + min(self.unreadable, _MAX_UNREADABLE)
+
+    def _batches_that_fit(self) -> int:
+        return max(_MAX_PREFETCH_BYTES // self._largest, _MIN_PREFETCH)
+
+    def is_crowded(self) -> bool:
+        """Return whether batches that wait for a retry take half of the highest prefetch."""
+        return 2 * len(self.queue.parked) >= min(self._batches_that_fit(), _MAX_PREFETCH)
 
     def _prefetch_suffices(self, wanted: int) -> bool:
         """Return whether the prefetch is high enough for `wanted`, or is off if `wanted` is 0."""

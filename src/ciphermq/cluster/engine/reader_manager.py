@@ -36,6 +36,10 @@ refuses the declaration.
 """
 _STALE_AFTER: Final = 600.0
 """Seconds after which a prefetched batch that no client has taken is returned to RabbitMQ."""
+_CROWDING_INTERVAL: Final = 0.5
+"""Seconds between two checks for readers whose prefetch fills with batches in a back-off."""
+_DELAY_RETRY: Final = 10.0
+"""Seconds to wait after the delay queues have refused such a batch."""
 
 
 class ReaderManager:
@@ -206,6 +210,18 @@ class ReaderManager:
                     # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
                     with suppress(Refused, *FAILURES):
                         await self.requeue_ready(reader)
+
+    async def relieve_crowded(self) -> None:
+        """Keep batches with a long back-off from using up a reader's prefetch.
+
+        Such a batch stays unacknowledged in RabbitMQ, so enough of them would hold up the whole
+        queue for hours. A few stay with the reader, where the queue's counts and a purge see them.
+        """
+        while True:
+            await asyncio.sleep(_CROWDING_INTERVAL)
+            for reader in [each for each in self._readers if each.is_crowded()]:
+                if not await self._returns.delay_paused(reader):
+                    await asyncio.sleep(_DELAY_RETRY)
 
     async def _requeue_all(self, reader: QueueReader) -> None:
         """Requeue everything that a reader holds, and stop the reader."""

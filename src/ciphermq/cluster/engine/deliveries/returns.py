@@ -20,9 +20,11 @@ from typing import Final
 
 from aiormq.abc import DeliveredMessage
 
+from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.declarations import DUE, EXPIRED
+from ciphermq.cluster.engine.delays import DelayedBatches
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
 from ciphermq.cluster.engine.deliveries.intake import DeliveryIntake
 from ciphermq.cluster.engine.messages import BatchState
@@ -68,6 +70,7 @@ class Returns:
         store: DeliveredBatches,
         topology: ClusterTopology,
         publisher: ConfirmedPublisher,
+        delayed: DelayedBatches,
         intake: DeliveryIntake,
         payloads: PayloadDelivery,
         clock: BrokerClock,
@@ -77,6 +80,7 @@ class Returns:
         self._store = store
         self._topology = topology
         self._publisher = publisher
+        self._delayed = delayed
         self._intake = intake
         self._payloads = payloads
         self._clock = clock
@@ -194,16 +198,22 @@ class Returns:
                 raise Unavailable(str(error)) from error
             raise
 
-    async def _send(self, entry: QueueEntry, name: str, *, again: bool = False) -> None:
+    async def _send(
+        self, entry: QueueEntry, name: str, *, again: bool = False, is_delayed: bool = False
+    ) -> None:
         """Publish a copy of `entry` with its current state, unless it has been dropped.
 
-        With `again`, the copy is marked as a redelivery.
+        With `again`, the copy is marked as a redelivery. With `is_delayed`, it waits in the delay
+        queues until its back-off ends.
         """
         sealed = self._store.fresh(entry.batch.seq)
         if sealed is None or not entry.live:
             return
         state = messages.state_of(entry, self._clock.offset_ms)
-        await self._publish(sealed, state, name, again=again)
+        if is_delayed:
+            await self._delayed.send(sealed, state, [name])
+        else:
+            await self._publish(sealed, state, name, again=again)
         await self._payloads.moved(entry, name, state)
 
     async def _publish(
@@ -264,8 +274,26 @@ class Returns:
         await asyncio.gather(*copies)
         await reader.requeue(unchanged, channel)
 
-    def send_back(self, entry: QueueEntry, name: str) -> Awaitable[None]:
-        """Replace a batch in its RabbitMQ queue `name` with a copy that has its current state."""
+    async def delay_paused(self, reader: QueueReader) -> bool:
+        """Move the reader's batches that have a long back-off to the delay queues. Return False if
+        RabbitMQ has refused any of them."""
+        paused = [entry for entry in reader.queue.retried if self._has_long_pause(entry)]
+        await asyncio.gather(*(self.send_back(it, reader.name, is_delayed=True) for it in paused))
+        return not any(entry.live for entry in paused)
+
+    def _has_long_pause(self, entry: QueueEntry) -> bool:
+        """Return whether all of a batch's messages wait for longer than any default back-off."""
+        # In the delay queues, a dead letter would expire by its former time to live.
+        if entry.batch.foreign or entry.dead is not None:
+            return False
+        state = messages.state_of(entry, self._clock.offset_ms)
+        return state.due_ms - self._clock.time_of_day() > limits.NACK_BACKOFF_MAX * 1000
+
+    def send_back(
+        self, entry: QueueEntry, name: str, *, is_delayed: bool = False
+    ) -> Awaitable[None]:
+        """Replace a batch in its RabbitMQ queue `name` with a copy that has its current state. With
+        `is_delayed`, the copy reaches that queue only when its back-off ends."""
         if (sending := self._sending_back.get(entry)) is not None:
             # A batch that waits for a retry still looks as if no client held it. So it can be
             # passed here again while its copy is being published.
@@ -276,7 +304,7 @@ class Returns:
 
         async def send() -> None:
             try:
-                await self._send(entry, name, again=was_delivered)
+                await self._send(entry, name, again=was_delivered, is_delayed=is_delayed)
             except Refused as error:
                 _log.warning("a batch can't be requeued in RabbitMQ yet", reason=str(error))
                 if entry.live and bits:
