@@ -2,8 +2,8 @@
 
 The application's transaction records that a message is done, on the application's connection. The
 Inbox's own connection does the rest: it filters duplicates before the application sees them,
-commits plain acks, and looks for gaps. Each of these operations can be repeated safely, so they
-survive a failover.
+records messages that are acked without such a transaction, and looks for missing messages. Each of
+these operations can be repeated safely, so they survive a failover.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ C = TypeVar("C")
 
 _SNAPSHOT_POLLS: Final = 20
 _SNAPSHOT_POLL: Final = 0.05
-"""Seconds between the checks with which `prune` waits for older snapshots to end."""
+"""Seconds between two checks while `prune` waits for older database snapshots to end."""
 
 _log = get_logger("client")
 
@@ -59,12 +59,13 @@ class PostgresInbox(RemoteInbox):
     made before a fork. Leaving its `with` block closes it.
 
     Args:
-        database: Where its own connection goes: a URL, libpq's `key=value` text, a SQLAlchemy
-            engine, or Django's connection. It must lead to the same tables as the connections that
-            `transaction` gets.
-        timeout: How long to wait for a statement of its own, and for a database that is down.
+        database: The database for the Inbox's own connection: a URL, libpq's `key=value` text, a
+            SQLAlchemy engine, or Django's connection. It must lead to the same tables as the
+            connections that `transaction` gets.
+        timeout: How long to wait for one of the Inbox's own statements, and for a database that is
+            down.
         remember: How long done messages are remembered, at least a day. Older batches may become
-            dead letters, done or not. None: forever.
+            dead letters, whether or not they were done. With None, messages are remembered forever.
         clock: Returns the time in seconds since 1970.
         prepare: Let a psycopg connection prepare the statement of `transaction`, which saves
             PostgreSQL the planning. The statement then stays in the session, which a pooler must
@@ -110,7 +111,7 @@ class PostgresInbox(RemoteInbox):
         """Return the statements of `create_tables`, for the application's own migrations.
 
         Args:
-            since: The version of the tables that the database has; 0: it has none.
+            since: The version of the tables that the database has, or 0 if it has none.
 
         Returns:
             One statement, which every driver can run.
@@ -151,11 +152,12 @@ class PostgresInbox(RemoteInbox):
         Raises:
             AlreadyDone: All of `work` was done before. The block doesn't run, and the messages are
                 acked.
-            PartlyDone: A `Message` was done before and other `work` was not, or two deliveries of
-                a `Message` are among `work`. The block doesn't run, since it would repeat that
-                message's effect. What was done is acked.
+            PartlyDone: A `Message` was done before and other `work` was not, or two deliveries of a
+                `Message` are among `work`. The block doesn't run, since it would repeat that
+                message's effect. The messages that were done before are acked.
             InboxError: The database is down, or a table or a right is missing. If the connection
-                was lost during the commit, the next delivery shows whether that has happened.
+                was lost during the commit, the message's next delivery shows whether the commit
+                succeeded.
             UsageError: A message came through another Inbox, a transaction is open already, the
                 block has committed or rolled back, or it has caught the error of a statement.
         """
@@ -240,15 +242,18 @@ class PostgresInbox(RemoteInbox):
     def _joined_entry(
         self, work: tables.Work, seq: int, handler_timeout: float
     ) -> JoinedWrite | None:
-        """Return the write that records `work` together with ``BEGIN``, or None if there is none.
+        """Return a statement that marks `work` as done and is sent along with ``BEGIN``, or None.
 
-        Only a service's connections support such writes, so this base class always returns None.
+        That saves a round trip. Only a `Service`'s connections support it, so this base class
+        always returns None.
         """
         return None
 
     def _confirm(self, connection: object, work: TransactionWork) -> None:
-        """Make the entries of duplicates durable, so that they can be acked. The transaction that
-        found those entries was rolled back.
+        """Make sure that the Inbox entries of duplicates are durable, so that they can be acked.
+
+        A commit would ensure that, but the transaction that found the entries was rolled back. So
+        this method commits another transaction.
         """
         with work.confirming() as done, before_block():
             if done:
@@ -264,8 +269,9 @@ class PostgresInbox(RemoteInbox):
     def claim(self, connection: object, origin: DeliveryInfo, index: int) -> bool:
         """Internal: record in the open transaction that one message is done, without a receiver.
 
-        Returns whether the message is new. The caller must commit even if it is not, because that
-        makes the earlier entry durable. Raises `BatchTooOld`, `DuplicateConflict` or `InboxError`.
+        Returns whether the message is new. The caller must commit even for a duplicate. Another
+        transaction's entry can be visible before it is durable, and this commit waits until it is.
+        Raises `BatchTooOld`, `DuplicateConflict` or `InboxError`.
         """
         work = [(origin, 1 << index)]
         if not (is_new := self._application.run(connection, self._claim(work)) == [0]):
@@ -278,10 +284,11 @@ class PostgresInbox(RemoteInbox):
         return tables.claim(work, sightings_of(work), self._now_ms(), seq, handler_timeout)
 
     def prune(self) -> int:
-        """Forget the messages that were done `remember` ago. Receivers also do this, in steps.
+        """Delete the records of messages that have been done for longer than `remember`.
 
-        That time counts from the first prune after a message was done. While a statement or a
-        snapshot from before this call lasts, newly expired messages are left to the next call.
+        Receivers also do this by themselves, in small steps. The time counts from the first prune
+        after a message was done. If a statement or a database snapshot from before this call is
+        still open, the newly expired messages are left for the next call.
 
         Returns:
             The number of forgotten messages.
@@ -318,11 +325,13 @@ class PostgresInbox(RemoteInbox):
         return self._remember is not None and not recent
 
     def _prune_steps(self) -> Iterator[Callable[[], Operation[object]]]:
-        """Yield the transactions of a prune, if one is due. A receiver waits for them, so each
-        deletes only a limited number of messages.
+        """Yield the transactions that delete old entries, if that is due.
 
-        A newly stored cut-off time can't be used until all older snapshots have ended, and a busy
-        database always has one. So first delete what the previous cut-off allows.
+        A receiver waits for these transactions, so each deletes only a limited number of entries.
+
+        Entries are deleted only up to a stored cut-off time. A new cut-off can't be used until all
+        older snapshots have ended, and a busy database always has such a snapshot. So first delete
+        what the previous cut-off allows.
         """
         if self._is_prune_due():
             yield self._forget
@@ -489,7 +498,10 @@ class InboxTransaction(Generic[C]):
 
 
 def _withdraw(work: TransactionWork, claimed: tables.Work, seq: int) -> Operation[None]:
-    """Delete the entries that `TransactionWork.keep_first` has left out."""
+    """Delete this transaction's entries for the messages that it won't complete after all.
+
+    Those are the messages of `claimed` that `TransactionWork.keep_first` has removed from `work`.
+    """
     return tables.withdraw(claimed[len(work.asked) :], sightings_of(work.asked), seq, len(claimed))
 
 

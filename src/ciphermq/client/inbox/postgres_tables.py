@@ -102,12 +102,13 @@ _MARK: Final = """
     ON CONFLICT DO NOTHING
     RETURNING batch_id, sender, queue, place, (SELECT before_ms FROM ciphermq_inbox_forgotten)
 """
-"""Records messages as done. Planning costs more than the inserts, so the statement has no join, and
-`mark` does the sorting and grouping.
+"""Records messages as done, and stores their sequence numbers (sightings). Planning the statement
+costs more than its inserts, so it has no join, and the function `mark` does the sorting and
+grouping.
 
-A sighting's `seq` is random, and above the numbers that older releases take from the column's
-sequence. The sequence is avoided because after logical replication it lags, and would repeat
-numbers that rows still have.
+A sighting's `seq` is random, and higher than the numbers that older releases take from the column's
+sequence. We avoid that sequence because logical replication doesn't advance it. After a switch to
+the replica, it would repeat numbers that rows still have.
 """
 _MARK_ONE: Final = """
     WITH sighted AS (
@@ -118,8 +119,8 @@ _MARK_ONE: Final = """
     ON CONFLICT DO NOTHING
     RETURNING batch_id, sender, queue, place, (SELECT before_ms FROM ciphermq_inbox_forgotten)
 """
-"""`_MARK` for one signed message, without arrays, which cost client and server more than the
-inserts.
+"""A variant of `_MARK` for one signed message. It avoids array parameters, which cost the client
+and the server more than the inserts do.
 """
 _HAS_OTHERS: Final = """
     , CASE WHEN current_setting('transaction_isolation')
@@ -130,8 +131,9 @@ _HAS_OTHERS: Final = """
 """
 """An extra result column for `_MARK` and `_MARK_ONE`: whether the batch id already had entries.
 
-It is NULL in serialisable transactions, which would conflict over this read. The ORDER BY makes the
-plan use the index, even a plan that was made while the table was empty.
+The column is NULL in serialisable transactions, because this read would make them conflict with
+each other. The ORDER BY makes the plan use the index, even a plan that was made while the table was
+empty.
 """
 _PREPARE_NEW_ENTRY: Final = f"""
     PREPARE ciphermq_new_entry (text, text, text, int, text, text, bigint, bigint, boolean, int) AS
@@ -154,8 +156,9 @@ _PREPARE_NEW_ENTRY: Final = f"""
     )
     SELECT {timeouts.raising_columns("$10")} FROM entered
 """  # noqa: S608 - constants
-"""Combines `_MARK_ONE` and the checks of `done_before` in one statement. It inserts nothing if the
-message is done, if it may have been forgotten, or if its batch id must be new and is not.
+"""Records one message as done, with the checks of `done_before` in the same statement. It inserts
+nothing if the message is already done, or so old that its entry may have been pruned. If `$9` is
+true, it also inserts nothing if any entry has the same batch id.
 """
 _WITHDRAW: Final = """
     WITH unsighted AS (
@@ -176,14 +179,16 @@ _FIND: Final = """
     ) d ON true
     ORDER BY w.n, cardinality(d.places)
 """
-"""Reads the entries and the prune's cut-off time in one snapshot. `forget_before` commits that time
-before any rows are deleted, so a deleted row always comes with the time that explains it.
+"""Looks up the done messages of several batches. In the same snapshot, it reads the cut-off time
+before which entries may have been pruned. `forget_before` commits that time before any rows are
+deleted, so a batch whose rows are gone is always seen to be too old.
 """
 _LOCK_ONE: Final = """
     SELECT 1 FROM ciphermq_inbox_done WHERE batch_id = ANY ($1::bytea[]) LIMIT 1 FOR KEY SHARE
 """
-"""Locks one entry, to make this transaction's commit wait for the WAL. It takes the weakest lock,
-which only a prune would wait for, and leaves no dead row and no change for logical replication.
+"""Locks one entry, so that this transaction's commit waits for the WAL, which makes all earlier
+commits durable too. It takes the weakest lock, which only pruning would wait for. Unlike an update,
+the lock leaves no dead row and no change for logical replication.
 """
 _SEEN_BY_ALL: Final = """
     SELECT before_ms FROM ciphermq_inbox_forgotten f WHERE NOT EXISTS (
@@ -191,9 +196,10 @@ _SEEN_BY_ALL: Final = """
         WHERE datname = current_database() AND usesysid IS NOT NULL AND pid <> pg_backend_pid()
             AND age(backend_xmin) >= age(f.xmin) AND age(f.xmin) > 0)
 """
-"""Returns the stored cut-off time, but only if every snapshot can see it. A statement with an older
-snapshot would insert a deleted entry again, and mistake its message for a new one. The test of
-`usesysid` leaves out autovacuum.
+"""Returns the cut-off time before which entries may be pruned, but only if every open snapshot can
+see that time. A statement with an older snapshot would not know that an entry was pruned. It would
+insert the entry again, and mistake a duplicate for a new message. The test of `usesysid` leaves out
+autovacuum.
 """
 _FORGET: Final = """
     WITH signed AS (
@@ -208,9 +214,10 @@ _FORGET: Final = """
         RETURNING 1
     ) SELECT count(*) FROM gone
 """
-"""Deletes one step's old entries. Each ORDER BY matches an index, so that the steps of a large
-prune don't each scan the table. The condition ``seen_ms IS NULL`` would cause such a scan, because
-a planner without statistics assumes that it is rare.
+"""Deletes a limited number of old entries. Each ORDER BY matches an index, so that repeating this
+statement doesn't scan the whole table each time. Signed messages are selected by ``sender <> ''``.
+The equivalent ``seen_ms IS NULL`` would cause such a scan, because a planner without statistics
+assumes that NULL is rare.
 """
 
 
@@ -230,8 +237,9 @@ def find(work: Work, marked: Mapping[_Key, Bitmap] | None = None) -> Operation[l
             same = digest == origin.digest[:SHORT_DIGEST]
             earlier = bitmap.of(places or ()) & ~(marked or {}).get(_key(origin, queue), 0)
             if earlier and queue == queue_of(origin):
-                # The digest with the most messages comes last in the result, so that digest
-                # decides.
+                # If the sender has reused the id, there are rows for several digests. The digest
+                # with the most messages comes last in the result, so that digest counts as the
+                # original.
                 reused = not same
             if same:
                 entries[queue] = earlier
@@ -244,7 +252,7 @@ def find(work: Work, marked: Mapping[_Key, Bitmap] | None = None) -> Operation[l
 
 
 def duplicates(work: Work, known: Sequence[Known]) -> list[bytes]:
-    """Return the ids of the batches in which an arrived message is already done."""
+    """Return the ids of the batches in `work` that contain a message which is already done."""
     return [
         origin.batch_id
         for (origin, live), done in zip(work, known, strict=True)
@@ -253,8 +261,11 @@ def duplicates(work: Work, known: Sequence[Known]) -> list[bytes]:
 
 
 def find_durably(work: Work) -> Operation[list[Known]]:
-    """Do what `find` does, and make the duplicates' entries durable when this transaction
-    commits."""
+    """Do what `find` does, and ensure that the entries found are durable after the commit.
+
+    Another transaction's entry can be visible before it is on disk. Locking a row makes this
+    transaction's commit wait for all earlier commits.
+    """
     while True:
         known = yield from find(work)
         # If there are duplicates but no row to lock, a prune has just deleted it, so look again.
@@ -263,7 +274,10 @@ def find_durably(work: Work) -> Operation[list[Known]]:
 
 
 def confirm(work: Work) -> Operation[None]:
-    """Make durable the entries that an earlier transaction has seen, or raise if they are gone."""
+    """Ensure that these done messages' entries are durable once this transaction commits.
+
+    An earlier transaction has seen the entries. Raise an error if they are gone now.
+    """
     for (_, bits), known in zip(work, (yield from find_durably(work)), strict=True):
         if isinstance(known, BatchError):
             raise known
@@ -285,7 +299,7 @@ class Marks(NamedTuple):
 
     new: dict[_Key, Bitmap]
     before_ms: int
-    """The time before which batches may have been forgotten, or 0 if there are no new entries."""
+    """Batches from before this time may have been pruned. It is 0 if there are no new entries."""
     with_others: set[bytes] | None
     """The batch ids among the new entries that already had entries, or None if that is not
     known."""
@@ -343,8 +357,10 @@ def claim(
 
 
 def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int, timeout: float) -> JoinedWrite | None:
-    """Return a write that does the work of `claim` for a single message at its first delivery, or
-    None if these messages need `claim` itself. `timeout` is as in `mark`.
+    """Return a statement that marks one message as done, and can be sent along with ``BEGIN``.
+
+    This works only for a single signed message at its first delivery. Otherwise return None, and
+    the caller must use `claim`. `timeout` is as in `mark`.
     """
     if bits.bit_count() != 1 or not origin.sender or not is_first_delivery(origin):
         return None
@@ -367,7 +383,10 @@ def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int, timeout: float) -> J
 
 
 def done_before(work: Work, marks: Marks) -> Operation[list[Bitmap]]:
-    """Return for each batch the messages that were done before `mark`. This completes `claim`."""
+    """Return for each batch the messages that were already done before this transaction.
+
+    `marks` is the result of `mark`, which has just inserted this transaction's entries.
+    """
     marked, before_ms, with_others = marks
     done = []
     for origin, bits in work:
@@ -375,8 +394,9 @@ def done_before(work: Work, marks: Marks) -> Operation[list[Bitmap]]:
         if new and (error := too_old(origin, before_ms, _PLACE)):
             raise error
         done.append(bits & ~new)
-    # Query only for the doubtful messages. Most need no query, and a query would also make
-    # serialisable transactions conflict.
+    # Look up a batch only if it has a duplicate, may be recorded under another queue, or may reuse
+    # an id. Most batches need no lookup, and a lookup would also make serialisable transactions
+    # conflict.
     doubtful = [
         at
         for at, (origin, _) in enumerate(work)
@@ -394,9 +414,10 @@ def done_before(work: Work, marks: Marks) -> Operation[list[Bitmap]]:
 
 
 def withdraw(work: Work, kept: Sequence[Sighting], seq: int, claimed: int) -> Operation[None]:
-    """Delete the entries of `work`, a part of this transaction's `claim` of `claimed` messages.
+    """Undo a part of this transaction's `claim`: delete the entries of the messages in `work`.
 
-    The claim's sightings, which are numbered from `seq`, are replaced by `kept`.
+    `claimed` is the number of messages in the whole claim. The claim has also stored their sequence
+    numbers, in rows numbered from `seq`. Those rows are replaced by `kept`.
     """
     keys = [(*_key(origin, queue_of(origin)), bits.bit_length() - 1) for origin, bits in work]
     columns = map(list, zip(*keys, strict=True))
@@ -409,7 +430,10 @@ def withdraw(work: Work, kept: Sequence[Sighting], seq: int, claimed: int) -> Op
 
 
 def new_seq() -> int:
-    """Return a random first `seq` for a transaction's sightings. `_MARK` explains why."""
+    """Return a random key for the first of a transaction's rows in `ciphermq_inbox_sighting`.
+
+    `_MARK` explains why the column's own sequence is not used.
+    """
     return 1 << 62 | chance.ids.getrandbits(61)
 
 
@@ -421,7 +445,9 @@ def _may_be_retried(origin: DeliveryInfo) -> bool:
 def review(
     queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
 ) -> Operation[T]:
-    """Implement `InboxBase.review`. It locks the queue's row, which no application's transaction
+    """Merge a queue's new sequence numbers into its stored record, and call `change` with it.
+
+    This implements `InboxBase.review`. It locks the queue's row, which no application's transaction
     touches.
     """
     stored = yield from _lock_streams_row(queue)
@@ -452,7 +478,7 @@ def _update_streams_row(name: str, content: bytes) -> Operation[None]:
 
 
 def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
-    """Store the time before which batches may be deleted."""
+    """Compute and store the cut-off time: the entries of older batches may then be deleted."""
     stored_notes = yield from _lock_streams_row(prune_history.ROW)
     newest = yield Sql(
         "SELECT batch_id FROM ciphermq_inbox_done WHERE sender <> '' ORDER BY batch_id DESC LIMIT 1"
@@ -463,8 +489,9 @@ def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
     )
     if notes != stored_notes:
         yield from _update_streams_row(prune_history.ROW, notes)
-    # Advance the cut-off only as far as batches are really deleted. If all clocks are ahead, a
-    # later cut-off would make the Inbox refuse every new batch once the clocks are corrected.
+    # The Inbox refuses unknown batches from before the cut-off. So advance the cut-off only to the
+    # newest batch that is really deleted. If all clocks are ahead, a later cut-off would make the
+    # Inbox refuse every new batch once the clocks are corrected.
     old = yield Sql(
         "SELECT batch_id FROM ciphermq_inbox_done WHERE sender <> '' AND batch_id < $1::bytea"
         " ORDER BY batch_id DESC LIMIT 1",
@@ -480,8 +507,10 @@ def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
 
 
 def forgettable() -> Operation[int | None]:
-    """Return the time before which batches may be deleted, or None while an older snapshot
-    exists."""
+    """Return the cut-off time before which the entries of batches may be deleted.
+
+    Return None while an open snapshot is too old to see that cut-off.
+    """
     rows = yield Sql(_SEEN_BY_ALL)
     if not rows and (yield Sql("SELECT 1 FROM ciphermq_inbox_forgotten")):
         return None
@@ -489,8 +518,7 @@ def forgettable() -> Operation[int | None]:
 
 
 def forget(seen_before_ms: int) -> Operation[int]:
-    """Delete up to `PRUNED_TOGETHER` entries from before `seen_before_ms`, and return their
-    number."""
+    """Delete up to `PRUNED_TOGETHER` entries from before `seen_before_ms`, and count them."""
     before_ms = max(0, min((yield from forgettable()) or 0, seen_before_ms))
     rows = yield Sql(_FORGET, before_ms.to_bytes(6, "big"), seen_before_ms, PRUNED_TOGETHER)
     return int(rows[0][0])

@@ -148,8 +148,9 @@ class _Closing:
             self._end_watch()
 
     def writes(self) -> bool:
-        """Return whether ZeroMQ is still writing the closed socket's queue, and the deadline has
-        not passed.
+        """Return whether to keep waiting for ZeroMQ to send what the closed socket had queued.
+
+        The answer is False once ZeroMQ has finished, or the deadline has passed.
         """
         with self._lock:
             if self._monitor is None:
