@@ -245,8 +245,8 @@ class TransactionWork:
         if any(bits and isinstance(each, Message) for each, bits in known) or self._has_twins():
             self._repeated = known
             raise PartlyDone(
-                "some of these messages were completed before, or are here twice: give each a "
-                "transaction of its own"
+                "some of these messages were completed before, or are in this transaction twice: "
+                "give each a transaction of its own"
             )
         taken: dict[BatchKey, Bitmap] = {}
         for each, bits in known:
