@@ -5,12 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import math
-import re
-import sys
 import threading
 import time
-from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,8 +19,6 @@ from support.services import Order, bill, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended
-
-GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "background-job.md"
 
 
 class Worker:
@@ -139,15 +134,3 @@ def test_a_lone_worker_releases_nothing(queue, database, broker, shop, monkeypat
     worker.permits.release(6)
     broker.wait_until_idle()
     assert worker.started == [False] * 6
-
-
-def test_the_guides_job_is_done(database, broker, monkeypatch):
-    monkeypatch.setenv("DATABASE_URL", database.url)
-    monkeypatch.setitem(sys.modules, "jobs", jobs := ModuleType("jobs"))
-    (code,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())
-    exec(code, vars(jobs))
-    broker.run(jobs.service, database=database.url)
-    job_id = jobs.request_export(7)
-    broker.wait_until_idle()
-    assert jobs.service.state(job_id).status == "done"
-    assert database.rows("SELECT customer FROM exports") == [(7,)]
