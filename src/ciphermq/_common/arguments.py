@@ -24,7 +24,7 @@ name. This limit only ensures that a request, and a refusal that quotes its name
 """
 
 _LARGEST: Final = (1 << 63) - 1
-"""The largest integer that frames and databases hold."""
+"""The largest integer that a protocol frame or a database column can hold."""
 
 
 def wrong(argument: str, expected: str, value: object, *, quote: bool = False) -> UsageError:

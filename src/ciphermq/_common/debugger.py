@@ -51,7 +51,7 @@ class _Watch(UnstoppedThread):
         super().__init__(name="ciphermq debugger watch", daemon=True)
         self.ended = threading.Event()
         self.resumed_at = -math.inf
-        """When the debugger last let the process continue, or infinity while it is stopped."""
+        """When a debugger last resumed the process, or infinity while a debugger has it stopped."""
 
     def run(self) -> None:
         while not self.ended.wait(_INTERVAL):

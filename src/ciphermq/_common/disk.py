@@ -124,8 +124,8 @@ def writing(
 ) -> Iterator[None]:
     """Turn an `OSError` in the block, such as that of a full disk, into a `failure` about `path`.
 
-    The `failure` classes are both CipherMQ errors and `OSError`s. Our own retries and clean-ups
-    catch `CipherMQError`, and programs written for earlier releases catch `OSError`.
+    Each `failure` class derives from both `CipherMQError` and `OSError`, because our own retries
+    and clean-ups catch `CipherMQError`, and programs written for earlier releases catch `OSError`.
     """
     try:
         yield
@@ -158,8 +158,9 @@ def new_directory(path: Path) -> Iterator[Path]:
     synced = _incomplete.isdisjoint(path.parents)
     _incomplete.add(temporary)
     try:
-        # The lock keeps `remove_abandoned` from deleting the temporary directory. Ignore a file
-        # system without locks, because `remove_abandoned` deletes only what it has locked.
+        # The lock keeps `remove_abandoned` from deleting the temporary directory. If the file
+        # system has no locks, the directory is safe too, because `remove_abandoned` deletes only
+        # directories that it has locked itself.
         with suppress(OSError):
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield temporary
@@ -319,7 +320,8 @@ def locked(path: Path) -> Iterator[None]:
 
 
 def _wait_for_lock(descriptor: int) -> None:
-    from ciphermq._common import clock, greenlets  # asyncio is slow to import
+    # These modules are imported late, because `greenlets` loads asyncio, which is slow to import.
+    from ciphermq._common import clock, greenlets
 
     # Under gevent or eventlet, poll for the lock. A blocking flock would stop all greenlets,
     # including the one that holds the lock.

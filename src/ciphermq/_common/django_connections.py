@@ -36,7 +36,7 @@ def as_in_request() -> Iterator[None]:
 
 
 async def as_in_async_request(call: Awaitable[T]) -> T:
-    """Give `call` a thread of its own for the ORM, as Django's ASGI handler does."""
+    """Await `call`, with a separate thread for its ORM queries, as Django's ASGI handler does."""
     asgiref = import_module("asgiref.sync")
     async with asgiref.ThreadSensitiveContext() as context:
         try:

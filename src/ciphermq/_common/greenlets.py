@@ -153,8 +153,9 @@ class _SwitchTracer:
         if newer is self:
             greenlet.settrace(self._previous)
             return
-        # Other event loops have installed their greenlet tracers while this loop was blocked. So
-        # unlink this tracer from the middle of the chain.
+        # Each tracer refers to the one that was installed before it, so they form a linked list.
+        # Other event loops have installed newer tracers while this loop was blocked. So remove this
+        # tracer from the middle of the list.
         while isinstance(newer, _SwitchTracer):
             if newer._previous is self:
                 newer._previous = self._previous

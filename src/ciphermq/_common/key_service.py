@@ -49,8 +49,11 @@ _CAUSES: Final = {
     _SHELL_FAILURES[127]: (": not found", "command not found"),
     "a file is missing": ("no such file",),
 }  # fmt: skip
-"""For each cause that our error can name, the phrases that reveal it in the command's standard
-error. The command's own output is never shown, because it may contain the secret."""
+"""Maps each cause of failure that an error message can name to phrases that indicate the cause.
+
+The phrases are searched for in the standard error of the command that fetches a secret. That output
+itself is never shown, because it may contain the secret.
+"""
 
 
 def fetch_secret(command: str, setting: str) -> str:
@@ -182,8 +185,9 @@ def _outputs(process: subprocess.Popen[bytes], setting: str) -> tuple[bytes, byt
 
 
 def _first_line(output: bytes) -> str | None:
-    # A `UnicodeDecodeError` contains the secret's bytes. So return None instead of raising here,
-    # which would attach that exception to our error as its context.
+    # Return None for output that is not text, and let the caller raise the error. An error raised
+    # here would have the `UnicodeDecodeError` as its context, and that exception contains the
+    # secret's bytes.
     try:
         return textfile.first_line(textfile.decode(output).split("\n"))
     except UnicodeDecodeError:

@@ -165,9 +165,11 @@ MAX_CONSUMERS_PER_CONNECTION: Final = 256
 another connection."""
 
 TLS_RECORDS_BEFORE_RECONNECT: Final = 1 << 23
-"""TLS records after which a connection is replaced, because Python's ssl module can't update keys.
-This stays below half of the 2**24.5 records at which AES-GCM reaches its confidentiality limit (RFC
-8446 section 5.5)."""
+"""The number of TLS records after which a connection is replaced by a new one with new keys.
+
+Python's ssl module can't update a connection's keys. The number is less than half of the 2**24.5
+records at which AES-GCM reaches its confidentiality limit (RFC 8446 section 5.5).
+"""
 
 # --- delivery ---------------------------------------------------------------------------------
 
@@ -176,8 +178,9 @@ DEDUP_WINDOW: Final = 600.0
 longer."""
 
 MAX_DEDUP_ENTRIES: Final = 1_000_000
-"""Batch ids that the broker remembers for deduplication: enough for 1,600 batches a second over the
-whole window."""
+"""The most batch ids that the broker remembers for deduplication: enough for 1,600 batches a second
+throughout `DEDUP_WINDOW`.
+"""
 
 MAX_TRIES: Final = 20
 """Default number of delivery attempts.
@@ -307,8 +310,9 @@ HTTP_CONNECTIONS: Final = 128
 connections, and a scraper opens one."""
 
 HTTP_METRIC_SLICE: Final = 250
-"""Queues whose metrics are rendered without yielding to the event loop. That holds up messages for
-less than 2 ms."""
+"""How many queues the broker examines, for its metrics or its web page, before it yields to the
+event loop. That many queues delay messages by less than 2 ms.
+"""
 
 HTTP_HISTORY: Final = 360
 """Samples in each line of the charts on the operators' page."""

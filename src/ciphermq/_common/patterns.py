@@ -32,7 +32,7 @@ def matches_topic(pattern: str, routing_key: str) -> bool:
     words = routing_key.split(".") if routing_key else []
     end = len(words)
     reached = {0}
-    """The possible numbers of words that the pattern's parts so far have matched."""
+    """Each number of the key's leading words that the pattern can have matched so far."""
     for part in pattern.split(".") if pattern else []:
         if part == "#":
             reached = set(range(min(reached), end + 1))
@@ -54,7 +54,8 @@ def topics_overlap(first: str, second: str) -> bool:
         for j, their in enumerate([*theirs, None]):
             if (i, j) not in reached:
                 continue
-            # A "#" either ends here, or absorbs the other pattern's next part.
+            # A "#" may match zero more words, so step past it. Or it may match the words of the
+            # other pattern's next part, so step past that part.
             if "#" in (our, their):
                 reached |= {(i + 1, j), (i, j + 1)}
             elif our == their or "*" in (our, their):

@@ -31,8 +31,9 @@ def stopping_on_signals(stop: Callable[[], object]) -> Iterator[None]:
     Outside of the main thread this does nothing.
     """
     former = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
-    # Leave ignored signals alone. Also skip a handler of None: a program that embeds Python has
-    # installed it, and it couldn't be restored.
+    # Leave ignored signals alone. Also skip a signal for which `getsignal` returns None. Its
+    # handler was installed by a program that embeds Python, and we couldn't restore that handler
+    # later.
     former = {number: each for number, each in former.items() if each not in (None, signal.SIG_IGN)}
 
     def handle(*_: object) -> None:
@@ -134,7 +135,8 @@ def handling_then_ignoring(number: int, callback: Callable[[], object]) -> Itera
         loop.call_soon_threadsafe(call)
 
     def call() -> None:
-        if signal.getsignal(number) is handle:  # the block may have ended since
+        # The `with` block may have ended between the signal and this call.
+        if signal.getsignal(number) is handle:
             callback()
 
     signal.signal(number, handle)

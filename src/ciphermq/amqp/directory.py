@@ -65,7 +65,8 @@ class Directory:
         self.generation = 0
         """A counter that grows when the identity's files or a cached group record change.
 
-        The counter is part of `state`, so raising it invalidates the cached records and keys.
+        The counter is part of `state`. So after an increment, the cached key records are verified
+        again, and the keys that encrypt messages are replaced.
         """
         self.expiry = ExpiryWatch(identity, exported=not isinstance(source, BrokerRecords))
         self._source = source
@@ -117,8 +118,8 @@ class Directory:
     def _renew_own_record(self) -> None:
         """Keep the identity's own key record up to date, if the records come from a folder.
 
-        If the source is a broker, `_install_crls` has already done this. A web server can't be
-        written to.
+        The other sources of key records need nothing here. A broker has already received the record
+        when `_install_crls` asked it for CRLs, and a web server can't be written to.
         """
         if not isinstance(self._source, FolderRecords):
             return
@@ -213,8 +214,9 @@ class Directory:
             try:
                 known = self._get(name)
             except KeyRecordError:
-                # RabbitMQ can deliver a message that is sealed for any group. So an unusable group
-                # record stops the consumer only if this identity may belong to that group.
+                # This group's record can't be used. If this identity may belong to the group, raise
+                # the error, which stops the consumer. Otherwise skip the group: a sender can name
+                # any group as a receiver, and must not be able to stop the consumer that way.
                 if self._may_be_member(name):
                     raise
                 continue
@@ -233,8 +235,8 @@ class Directory:
     def _may_be_member(self, group: str) -> bool:
         """Return whether this identity may belong to a group whose record can't be used.
 
-        The answer only decides between stopping the consumer and refusing the message, so an
-        unverified record is good enough.
+        A message for such a group stops the consumer if the answer is true. Otherwise the group is
+        ignored. Neither outcome grants any access, so the record is read without verifying it.
         """
         if (known := self._known.get(group)) is not None and known.keyring is not None:
             return True
@@ -250,10 +252,11 @@ class Directory:
             return keys.keyring
         keys.reload()  # another process with this identity may have created the key
         if ref.key_id not in keys.keyring and not keys.lost():
-            # The message is sealed to a key that this machine doesn't have. If the machine has the
-            # identity's newest published key and has lost none, then the key was invented by the
-            # sender or deleted on purpose. Raise an error that blames the message, so that a sender
-            # can't stop this consumer.
+            # The message is sealed to a key that this machine doesn't have. Normally that is this
+            # machine's fault, and stops the consumer. But if the machine has lost no key and has
+            # the identity's newest published key, the missing key was invented by the sender or
+            # deleted on purpose. Then raise `UnknownKey`, which rejects only this message, so that
+            # a sender can't stop the consumer.
             newest = self._fetch(ref.client).key.key_id
             if newest in keys.keyring:
                 raise UnknownKey(
@@ -305,8 +308,9 @@ class Directory:
             member = group.member(identity.name)
             if member is not None and member.secret is not None:
                 if member.secret.key_id not in identity.keyring:
-                    # The group's secret is sealed to a key of ours that is not loaded. Another
-                    # process may have created that key, so reload the key files.
+                    # The group's secret is encrypted for one of this identity's keys, but that key
+                    # is not loaded. Another process may have created the key, so reload the key
+                    # files.
                     identity.keys.reload()
                 own = identity.keyring.find(member.secret.key_id)
                 opened = open_keys(group, identity.name, member.secret, own)
@@ -317,8 +321,8 @@ class Directory:
         former = self._known.get(name, found)
         self._known[name] = found
         if ids.group_owner(name) and (former.key, former.members) != (key, found.members):
-            # The group's key or members have changed. Have the keys that encrypt messages replaced,
-            # because a removed member knows the current ones.
+            # The group's key or members have changed, and a removed member knows the keys that now
+            # encrypt messages. Incrementing `generation` makes the sealers replace those keys.
             self.generation += 1
         return found
 

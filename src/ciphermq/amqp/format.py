@@ -55,8 +55,8 @@ SIGNED: Final = 1
 SERVER_NAMED: Final = "amq.gen-"
 """The prefix of queue names that RabbitMQ chooses. No client can declare such a queue."""
 DIRECT_REPLY: Final = "amq.rabbitmq.reply-to"
-"""RabbitMQ's pseudo-queue for direct replies. RabbitMQ appends two words to this name to form a
-connection's reply address.
+"""RabbitMQ's pseudo-queue for direct replies. A connection's reply address is this name followed by
+two generated, dot-separated words.
 """
 
 _LABEL: Final = b"CipherMQ/2 amqp\0"
@@ -68,9 +68,10 @@ _KEY_ID_SIZE: Final = 16
 
 
 class MessageKey(NamedTuple):
-    """The AES-GCM key that encrypts many messages, and its id.
+    """An AES-GCM key that encrypts many messages, together with the key's id.
 
-    Each of those messages carries a sealed batch, from which receivers derive this key.
+    Receivers derive the key from a secret that is encrypted for them. Every message carries that
+    secret, in a sealed batch.
     """
 
     cipher: AESGCM
@@ -264,7 +265,8 @@ def route(exchange: bytes, routing_key: bytes) -> bytes:
 def without_chosen_part(name: str) -> str:
     """Replace the random parts of a RabbitMQ-generated queue name or reply address by placeholders.
 
-    A placeholder is a NUL character, so that in a pattern only a wildcard matches it.
+    The result is compared with other names and with configured patterns. Each placeholder is a NUL
+    character, so only a wildcard in a pattern matches it.
     """
     if name.startswith(SERVER_NAMED):
         return f"{SERVER_NAMED}\0"

@@ -121,7 +121,8 @@ class KnownKey(NamedTuple):
     added: bytes
     """Encoded headers that are added to each message that is opened with this key.
 
-    They are ``x-ciphermq-sender``, and ``x-ciphermq-id`` without the message's number.
+    They are ``x-ciphermq-sender`` and the start of ``x-ciphermq-id``. Each message's own number is
+    appended to complete its id.
     """
 
 
@@ -318,9 +319,9 @@ class AmqpOpener:
             raise BadSignature("the message has no signature of its own, which the rule requires")
         batch = amqp_format.key_batch_of(head)
         header = envelope.parse(batch).header
-        # Check the message's age and sender before looking for the private key. A missing key stops
-        # the consumer, so an unauthorised sender could otherwise stop it by sealing to a key that
-        # it lacks.
+        # Check the message's age and sender before looking for our private key, because a missing
+        # private key stops the consumer. Otherwise an unauthorised sender could stop the consumer
+        # by sealing a message to a key that this machine lacks.
         self._check_age(header.created_ms + _SPAN_MS, now_ms())
         own_name = self._directory.identity.name
         names = [ref.client for ref in header.receivers]
@@ -377,10 +378,11 @@ class AmqpOpener:
     def check_queue(self, route: bytes, properties: bytes) -> None:
         """Internal: detect a message that its sender addressed directly to a different queue.
 
-        Such a message raises `MessageMoved` if `unchanged` is set, and otherwise causes one
-        warning. Comparing with the route that RabbitMQ reports is not enough, because RabbitMQ
-        could simply report the sealed route. `properties` are the sealed properties, and must be
-        valid.
+        Such a message raises `MessageMoved` if the option `unchanged` is set, and otherwise causes
+        one warning. `route` holds the exchange and routing key that the sender sealed. It is
+        compared with this opener's own queue, because a malicious RabbitMQ could deliver the
+        message to the wrong queue and still report the right route. `properties` are the sealed
+        properties, and must be valid.
         """
         queue = self._queue
         if queue is None or route[0] or route == self._direct_route or route in self._warned:
@@ -403,10 +405,11 @@ class AmqpOpener:
             )
 
     def _rerouted_headers(self, route: bytes, reported: bytes) -> bytes:
-        """Return headers that give the exchange and routing key that RabbitMQ has `reported`.
+        """Return extra headers for a message that RabbitMQ has delivered under a different route.
 
-        This is called if they differ from `route`, which the sender sealed into the message. With
-        the option `unchanged`, it raises `MessageMoved` instead.
+        A route is an exchange and a routing key. The sender sealed `route` into the message, but
+        RabbitMQ has reported the route `reported`, which the headers pass on to the consumer.
+        Raises `MessageMoved` instead if the option `unchanged` is set.
         """
         sealed, delivered = amqp_format.split_route(route), amqp_format.split_route(reported)
         if self._unchanged:

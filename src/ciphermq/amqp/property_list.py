@@ -24,10 +24,11 @@ ID: Final = b"x-ciphermq-id"
 SENDER: Final = b"x-ciphermq-sender"
 REASON: Final = b"x-ciphermq-reason"
 UNPROVED: Final = b"x-ciphermq-unproved"
-"""The header that names the values of a delivery that RabbitMQ added, and that are not verified.
+"""The header that lists which of a delivered message's values are not verified.
 
 RabbitMQ can be configured to add values such as a timestamp to each message (with "message
-interceptors"). The sender's seal doesn't cover them. The names are joined by commas.
+interceptors"). The sender's seal doesn't cover those values, so this header gives their names,
+separated by commas.
 """
 _OWN: Final = re.compile(rb"x-ciphermq-", re.IGNORECASE)
 """The prefix of the headers that CipherMQ adds on delivery, which no publisher may set.
@@ -58,8 +59,9 @@ _MAYBE_RESERVED: Final = re.compile(
 )
 """A quick test of whether an encoded header table may contain a reserved header.
 
-Reserved headers are RabbitMQ's own, CipherMQ's own, and BCC. If a publisher has sealed one, it is
-normally removed before the consumer gets the message.
+Reserved headers are RabbitMQ's own, CipherMQ's own, and BCC. If a publisher has put a reserved
+header among the encrypted properties, that header is normally removed before the consumer gets the
+message.
 """
 
 _CONTENT_TYPE: Final = 0x8000
@@ -154,10 +156,10 @@ _NO_HEADERS: Final = -2
 
 @lru_cache(1024)
 def _steps(flags: int) -> tuple[int, ...]:
-    """Return how to step over each value of a property list that has these `flags`.
+    """Return one number for each value of a property list with these `flags`, for skipping it.
 
-    An entry is 0 for a short string, the size of a fixed-size value, or a negative number for the
-    place of the headers.
+    The number is 0 for a short string, whose first byte gives its length. For a fixed-size value it
+    is the size. A negative number marks the position of the headers, even if there are none.
     """
     strings = [0 for flag in _flags_of(flags) if flag > _HEADERS]
     rest = [_SIZES.get(flag, 0) for flag in _flags_of(flags) if flag < _HEADERS]
@@ -234,10 +236,10 @@ _ORDINARY: Final = {
     flags: (flags | _CONTENT_TYPE).to_bytes(2, "big") + _PLAIN[_CONTENT_TYPE]
     for flags in (0, _DELIVERY_MODE, _PRIORITY, _BYTES)
 }
-"""The precomputed first bytes of the unencrypted properties of a message without special needs.
+"""The precomputed start of the property list that RabbitMQ sees, for the fast path of `_outside`.
 
-They hold the flags and the content type. The dict's key says, as flag bits, whether the message has
-a delivery mode and a priority.
+Each value holds the encoded flags and the content type. The dict's key has the flag bits of the
+delivery mode and the priority, if the message has those properties.
 """
 
 
@@ -375,8 +377,8 @@ def plain(encoded: bytes) -> bytes:
     ``x-ciphermq-`` headers removed. Raises `BodyRefused`.
     """
     try:
-        # `_layout` also refuses bytes after the last property, which some client libraries would
-        # read as further frames.
+        # Always call `_layout`, because it refuses a list with extra bytes after the last property.
+        # Some client libraries would read such bytes as further frames.
         start, end = _layout(encoded)
         if not _OWN.search(encoded, start, end):
             return encoded

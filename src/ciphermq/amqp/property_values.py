@@ -38,8 +38,9 @@ _UNENCODABLE: Final = (TypeError, ValueError, OverflowError, struct.error)
 
 
 def to_encoded(properties: Mapping[str, Any]) -> dict[int, bytes]:
-    """Encode each property that is not None or "", and return the values by flag. Raises
-    `UsageError`.
+    """Encode each property that is not None or "", and return the values by their flag bits.
+
+    AMQP identifies each property by one bit in a message's property flags. Raises `UsageError`.
     """
     values = {}
     for name, value in properties.items():

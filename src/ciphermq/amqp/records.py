@@ -5,8 +5,8 @@ withhold a record, or serve an old one to a client that has never seen a newer o
 
 A folder has ``NAME.pem`` for a client, ``OWNER/NAME.pem`` for the group ``OWNER/NAME``, and
 ``crl.pem``, the newest CRL. It may also have ``crl.postdated``, with CRLs that are dated in the
-future. Until that date, only their revocations count. A web server serves the same paths below its
-address.
+future. Such a CRL doesn't replace the current CRL before its date, but its revocations apply at
+once. A web server serves the same paths below its address.
 """
 
 from __future__ import annotations

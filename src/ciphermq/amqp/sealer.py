@@ -1,7 +1,8 @@
 """Encrypts messages for RabbitMQ, for one set of receivers.
 
-The messages are sealed under a *rule*, a name that their consumers must accept. They are encrypted
-with a *data key*, a symmetric key that is sealed for the receivers and replaced regularly.
+The publisher labels its messages with a name, the *rule*, and a consumer accepts only the rules
+that it is configured for. The messages are encrypted with a *data key*, a symmetric key that is
+sealed for the receivers and replaced regularly.
 """
 
 from __future__ import annotations
@@ -59,14 +60,15 @@ class SealedMessage(NamedTuple):
 
     Attributes:
         body: The sealed body.
-        properties: The properties that stay readable, by their AMQP names: keyword arguments for
-            `pika.BasicProperties` or `aio_pika.Message`.
+        properties: The properties that stay unencrypted, by their AMQP names: keyword arguments
+            for `pika.BasicProperties` or `aio_pika.Message`.
     """
 
     body: bytes
     properties: dict[str, Any]
-    """The readable properties by their AMQP names, for `pika.BasicProperties` or
-    `aio_pika.Message`.
+    """The properties that stay unencrypted, by their AMQP names.
+
+    Pass them as keyword arguments to `pika.BasicProperties` or `aio_pika.Message`.
     """
 
 

@@ -194,7 +194,11 @@ def _text(value: object) -> str:
 
 
 def _find_trail(directory: Path | None, home: Path) -> Path:
-    """Return the trail's directory, given that directory, a server's or a data directory."""
+    """Return the directory of the audit trail that the user means.
+
+    `directory` may be the trail's own directory, a server's directory or a data directory. If it is
+    None, the server's directory in the deployment `home` is used.
+    """
     from ciphermq.server.settings.server import AUDIT_DIRECTORY
 
     start = home / "server" if directory is None else directory

@@ -111,7 +111,7 @@ class TrailFiles:
     def _report_lost_entries(
         self, known: _TrailEnd | None, found: _TrailEnd | None, now_ms: int
     ) -> None:
-        """Report it if the trail has lost entries since this process last wrote to it.
+        """Check whether the trail has lost entries since this process last wrote, and report that.
 
         That happens when another program rotates, empties or removes the newest file. `known` is
         where the trail ended after that write, and `found` is where it ends now.
@@ -236,7 +236,9 @@ def _cut(path: Path, size: int, now_ms: int) -> tuple[Event, ...]:
     with path.open("r+b") as file:
         file.seek(size)
         rest = file.read()
-        if b"\n" not in rest and rest[:1] in b"{\0":  # a power cut can leave zeros
+        # The removed bytes are dropped without a report if they look like one unfinished entry.
+        # Such an entry begins with "{", or with zeros after a power cut.
+        if b"\n" not in rest and rest[:1] in b"{\0":
             records: tuple[Event, ...] = ()
         else:
             aside = path.with_name(f"{path.name}.{size}.cut")
@@ -309,7 +311,8 @@ class Chain:
     def __init__(self, number: int = 0, last_hash: str | None = "") -> None:
         """Start checking after the entry with this number and hash.
 
-        If `last_hash` is None, the next entry's `previous` is not checked.
+        Pass None as `last_hash` if that hash is unknown. The next entry is then accepted whatever
+        hash it gives for its predecessor.
         """
         self.number, self.hash = number, last_hash
 

@@ -35,8 +35,9 @@ _MAX_RUN_HEADS: Final = 1024
 _MAX_RUN_MS: Final = limits.DAY * 1000
 """The longest time that one `HeadRun`, a group of stored entry hashes, may span.
 
-A group records only when its first and last hashes were seen. To keep those times useful, a new
-group begins after a day, or after `_MAX_RUN_HEADS` hashes.
+A group stores just two times: when the client saw its first hash, and its last. So that these times
+stay close to the time of every hash, a new group begins after a day, or after `_MAX_RUN_HEADS`
+hashes.
 """
 MAX_RUNS: Final = 2048
 MAX_EARLIER_HEADS: Final = 2**16
@@ -62,7 +63,7 @@ class KeptHead(TrailHead, frozen=True):
 
     @property
     def of_several(self) -> bool:
-        """Whether `broker` lists several servers, as it may in records that older clients stored.
+        """Whether `broker` is a list of several servers' URLs, as older clients could store it.
 
         Each server has its own trail, and such a record doesn't say which server sent the hash. So
         the record can't prove that a server's trail was replaced.
@@ -73,9 +74,9 @@ class KeptHead(TrailHead, frozen=True):
 class HeadRun(msgspec.Struct, frozen=True):
     """A compact group of entry hashes that a client has received from one audit trail over time.
 
-    Each entry is stored as its number and a short digest of its hash. One digest for the whole
-    group would be smaller, but could no longer be checked once the group's oldest entry had been
-    removed from the trail.
+    Each entry is stored as its number and a short digest of its hash. A single digest over the
+    whole group would be smaller. But a broker deletes old entries from its trail, and such a digest
+    can't be checked once any of its entries is gone.
     """
 
     trail: str
@@ -84,7 +85,7 @@ class HeadRun(msgspec.Struct, frozen=True):
     until_ms: int
     """When the client saw the first and the last of these entry hashes."""
     steps: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,19}(?: [0-9]{1,19})*\Z")]
-    """The first entry's number, then each further number minus the previous one, with spaces."""
+    """The entries' numbers, delta-encoded and separated by spaces: "7 2 5" means 7, 9 and 14."""
     marks: str
     """A short digest of each entry's hash (see `mark`), joined without separators."""
 
@@ -156,9 +157,10 @@ def keep_head(
 
     Return a description of how the entry conflicts with the stored ones, or "" if it doesn't.
 
-    `asked_ms` is a time before the server was asked, and `now_ms` a time after its answer arrived.
-    Another connection may have stored a later entry since `asked_ms`. The trail may simply have
-    grown in between, so that case is not reported as a shortened trail.
+    If a later entry than `head` is already stored, that is normally a conflict: the trail has been
+    shortened. The exception is an entry that another connection stored while we waited for this
+    answer, because the trail may simply have grown meanwhile. So `asked_ms` is a time before the
+    server was asked, and `now_ms` a time after its answer arrived.
 
     Raises `AuditError`, `IdentityError` or `OSError` when the head can't be stored.
     """
@@ -172,9 +174,10 @@ def keep_head(
         ]
         newest = max(before, key=lambda each: each.number, default=None)
         if newest is not None and newest.number > head.number:
-            # The client has already seen a later entry, which suggests a shortened trail. But it is
-            # no conflict if that entry arrived after we asked the server. An arrival time in the
-            # future is no such excuse, because the clock must have been wrong.
+            # The client has already seen a later entry, which suggests that the trail was
+            # shortened. But if that entry arrived after we asked the server, the trail may just
+            # have grown since the server answered. An arrival time in the future doesn't count,
+            # because the clock must have been wrong.
             if asked_ms is not None and asked_ms <= newest.seen_ms <= clock.now_ms():
                 return ""
             return f"it ends with entry {head.number}, and had entry {newest.number} before"
@@ -185,9 +188,10 @@ def keep_head(
                 return ""
         rest = [each for each in witness.heads if each not in before]
         witness.heads = [*rest, new][-AUDIT_HEADS:]
-        # `witness.heads` has room for only so many trails. A hostile broker could invent trails to
-        # push out the stored hash of its real trail. So hashes that are pushed out move to
-        # `witness.earlier`, like those that a newer hash replaces.
+        # Move two kinds of stored hash to `witness.earlier`: the previous hash of this trail, and
+        # the hashes of any trails that no longer fit into `witness.heads`. If those were deleted
+        # instead, a hostile broker could erase the evidence about its real trail by inventing many
+        # others.
         for each in (*before, *rest[: max(0, len(rest) + 1 - AUDIT_HEADS)]):
             _add_to_run(witness.earlier, each)
         _drop_oldest_runs(witness)

@@ -34,7 +34,8 @@ AUDIT_RETRY: Final = 5.0  # limit
 
 AUDIT_BURST: Final = 60  # limit
 """How many audit entries a client can cause at once, before it is limited to one entry a minute.
-All unauthenticated peers share one such limit. That is at most 1 MB a day for each kind of event.
+All unauthenticated peers share one such limit. One entry a minute adds at most 1 MB a day to the
+trail, for each kind of event.
 """
 
 AUDIT_SOURCES: Final = 1000  # limit
@@ -113,7 +114,7 @@ class Trail:
         self._closing = False
         self._failure = ""
         self.head: TrailHead | None = None
-        """The last entry that is synced to the disk."""
+        """The number and hash of the last entry that has been synced to the disk."""
         self._thread = threads.Thread(target=self._work, name="audit trail", daemon=True)
 
     def open(self) -> None:

@@ -42,8 +42,8 @@ class Verdict(msgspec.Struct, kw_only=True):
     removed_by: int = 0
     """The number of the entry that records the removal of the oldest files, or 0 if there is none.
 
-    If this entry is later than `proved`, no client's hash covers it. An attacker may then have
-    removed the files and forged the entry.
+    If this number is greater than `proved`, no hash that a client has stored vouches for the entry.
+    An attacker may then have removed the files and forged the entry.
     """
     removed_at: str = ""
     """The time of the entry `removed_by`."""

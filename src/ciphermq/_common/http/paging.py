@@ -84,7 +84,10 @@ async def paged_table(
 
 
 def page_number(query: Mapping[str, str], name: str, total: int, size: int) -> int:
-    """Return the page that `query` asks for, of the table `name` with `total` rows."""
+    """Return the number of the page that `query` asks for in the table `name`.
+
+    The table has `total` rows, and `size` of them fit on a page. The result is always a valid page.
+    """
     return _number(query.get(f"page.{name}"), 1, most=max(1, -(-total // size)))
 
 

@@ -103,8 +103,9 @@ class History:
 
 KEY_HEADER: Final = "ciphermq-key"
 _CACHE_FACTOR: Final = 9
-"""The data of a screen of the operators' page is cached for this many times as long as it took to
-compute. So recomputing one screen takes at most a tenth of the time.
+"""How long the data for the operators' page is cached, as a multiple of the time to compute it.
+
+With a factor of 9, recomputing one screen takes at most a tenth of the time.
 """
 
 _FILES: Final = {

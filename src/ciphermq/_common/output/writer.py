@@ -32,9 +32,10 @@ _ATTEMPTS: Final = 5
 _LAST_WRITER: Final = "user.ciphermq.writer"
 """The extended attribute that names the last receiver to write to a file.
 
-After a crash, another receiver that doesn't know of our interrupted write may have written the same
-bytes to the same place, and acked them. We must not remove those bytes. Comparing inodes would not
-reveal this case, because a new file often gets the inode of a deleted one.
+After a crash, a receiver removes the bytes of its interrupted write from the file. But another
+receiver may meanwhile have written the same bytes to the same place, and acked them. This attribute
+reveals that case, so that those bytes stay. Comparing inodes would not be enough, because a new
+file often gets the inode of a deleted one.
 """
 
 
@@ -99,7 +100,8 @@ class FileWriter:
             if self._pending is not None and (write := self._pending.load()) is not None:
                 self._remove_pending(self._file, write, keep_complete=keep_complete)
                 if (renamed := self._renamed_file(write.inode)) is not None:
-                    # The renamed file may be read-only by now, or locked by another receiver.
+                    # The file was renamed after the interrupted write, so undo the write there.
+                    # Skip that if the file is read-only by now, or locked by another receiver.
                     with (
                         suppress(PermissionError, BlockingIOError),
                         closing(_OpenFile(renamed)) as file,
@@ -113,9 +115,10 @@ class FileWriter:
     def _remove_pending(
         self, file: _OpenFile, write: PendingWrite, *, keep_complete: bool
     ) -> bytes:
-        """Remove the bytes of the uncommitted `write` from `file`, and return no bytes.
+        """Remove the bytes of the uncommitted `write` from `file`, and return ``b""``.
 
-        But if `keep_complete` is true and the write is complete, leave it and return its bytes.
+        If `keep_complete` is true and all bytes of the write are in the file, leave them there and
+        return them instead.
         """
         found = write.found_in(file.fd)
         if keep_complete and found == write.size:
@@ -127,9 +130,9 @@ class FileWriter:
 
     def _was_last_writer(self, file: _OpenFile, write: PendingWrite) -> bool:
         if file.writer() is None:
-            # No receiver's name is on the file. Test whether the file system supports extended
-            # attributes. If it does, the killed receiver would have left its name, so it did not
-            # write this file.
+            # The file has no attribute with the name of its last writer. Set an empty one, to test
+            # whether the file system supports extended attributes. If it does, the killed receiver
+            # would have left its name, so that receiver did not write this file.
             file.set_writer(b"")
         writer = file.writer()
         return file.inode == write.inode if writer is None else writer == self._name
@@ -164,8 +167,8 @@ class FileWriter:
     def _follow_path(self) -> None:
         if not self._file.is_at_path():
             former = self._file
-            # A path such as /dev/stdout can open the same deleted file again, and our own lock
-            # would then be in the way. So unlock first.
+            # Unlock the old file before opening the path again. A path such as /dev/stdout can lead
+            # to the same deleted file, which we could not lock a second time.
             former.unlock()
             self._file = _OpenFile(self._path, may_be_nameless=False)
             former.close()
@@ -188,7 +191,9 @@ class FileWriter:
                     return None
             if not extents:
                 return offset
-            if extents[0].start != offset:  # another program has just changed the size
+            # If another program has changed the file's size just before our write, the bytes are at
+            # a different offset from the recorded one. So record the write again.
+            if extents[0].start != offset:
                 self._record(chunks, extents[0].start)
             system.sync_data(file.fd)
             last = last[-PAGE:]
@@ -237,7 +242,10 @@ def _chunks_of(content: bytes | Path) -> Iterator[Chunks]:
 
 
 def _parts(chunks: Iterable[bytes], start: int, size: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the `size` bytes of `chunks` that begin at `start`, as (offset from `start`, part)."""
+    """Yield the parts of `chunks` that lie in the `size` bytes from the position `start`.
+
+    Each part is yielded as ``(offset, bytes)``, with the offset counted from `start`.
+    """
     at = -start
     for chunk in chunks:
         if at >= size:
@@ -252,8 +260,9 @@ class _OpenFile:
     def __init__(self, path: Path, *, may_be_nameless: bool = True) -> None:
         """Open and lock the file.
 
-        A file can lack a name from the start, such as a temporary file that is passed as
-        /dev/stdout. With `may_be_nameless`, such a file doesn't count as deleted.
+        A file without a directory entry normally counts as deleted. With `may_be_nameless`, a file
+        that already has no entry when it is opened doesn't count as deleted. An example is an
+        anonymous temporary file that is passed as /dev/stdout.
         """
         self._path = path
         real = path.resolve()
@@ -336,8 +345,9 @@ class _OpenFile:
             raise
 
     def restore_tail(self) -> None:
-        # `remove` saves the end of the file in a temporary file. Append that only if we own it. In
-        # a shared directory, another user could have created a file of that name.
+        # To cut bytes out of the middle of the file, `remove` saves the bytes after them (the tail)
+        # in a temporary file. Append that file's content only if we own the file, because in a
+        # shared directory another user could have created it.
         if not os.path.lexists(self._tail) or self._tail.lstat().st_uid != os.geteuid():
             return
         with _chunks_of(self._tail) as chunks:
@@ -364,7 +374,7 @@ class _OpenFile:
 
     def close(self) -> None:
         descriptor = self.fd
-        # A thread may still be copying. It must not reach another file that reuses this
-        # descriptor's number.
+        # Invalidate the descriptor before closing it. Another thread may still be writing to this
+        # file, and must not write to a different file that gets the same descriptor number.
         self.fd = -1
         os.close(descriptor)

@@ -13,8 +13,9 @@ _MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__loader__")
 _FIRST_INSTRUCTION: Final = 0
 """The instruction offset (`tb_lasti`) of the tracebacks that `remove_from` builds.
 
-Django's error report fails for a traceback without an offset. The tracebacks' frames belong to
-generators, whose instruction 0 has the code's first line number and no column numbers.
+Django's error report fails for a traceback without an offset. Offset 0 suits the substitute frames,
+which belong to generators: a generator's instruction 0 has the code's first line number, and no
+column numbers.
 """
 
 
@@ -43,7 +44,10 @@ def remove_from(error: BaseException) -> None:
 
 
 def _template() -> Iterator[None]:
-    """Provide empty frames: a generator that has not started has no variables and no caller."""
+    """Serve as the code of the substitute frames that replace a traceback's real frames.
+
+    A generator is used because its frame has no variables and no caller until it starts.
+    """
     yield
 
 

@@ -126,7 +126,8 @@ def clean(key: str, value: Any) -> Any:
 
 
 def _print(record: logging.LogRecord) -> None:
-    # Standard error may be closed, have no reader, or lead to a failing handler, as Celery's does.
+    # Printing can fail: standard error may be closed, or be a pipe without a reader. Celery also
+    # redirects it to a log handler, which may raise.
     with suppress(Exception):
         from ciphermq._common.telemetry.formats import (
             ConsoleFormatter,  # imported late: most programs never need it

@@ -44,12 +44,15 @@ class MessageEvent(msgspec.Struct, gc=False):
     what: ClassVar[str]
     """The text that every log line of this class has in its field `event`."""
     words: ClassVar[tuple[str, str, str]]
-    """The fixed parts of `message`: the text before the id, between the id and the place (an
-    exchange or a queue), and after the place. The wording is the same as in CipherMQ 1.x, because
-    people search their logs for it."""
+    """The fixed text of the field `message`, in three parts.
+
+    The parts stand before the id, between the id and the name of the exchange or queue, and after
+    that name. The wording is the same as in CipherMQ 1.x, because people search their logs for it.
+    """
     place: ClassVar[int] = 0
-    """Which of a subclass's own fields, by index, holds the exchange or queue that the log line
-    names. It is 0 if the line names neither.
+    """The index, among the fields that a subclass adds, of the exchange or queue that is logged.
+
+    It is 0 if the log line names neither.
     """
 
     timestamp: str

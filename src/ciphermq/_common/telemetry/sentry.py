@@ -99,15 +99,15 @@ def _without_payloads(event: dict[str, Any], _hint: object) -> dict[str, Any]:
         module = exception.get("module") or ""
         if module.startswith("sqlalchemy.dialects."):
             # When SQLAlchemy wraps an error of asyncpg, the SDK shows PostgreSQL's DETAIL text,
-            # which quotes the row. So drop the whole text. The message is still reported, with the
-            # exception that caused this one.
+            # which quotes the row. So drop the whole text. The error's own message is not lost,
+            # because the event also has the exception that caused this one.
             exception["value"] = ""
         elif module.startswith(_QUOTING_LIBRARIES):
             exception["value"] = _START_OF_VALUES.split(exception.get("value") or "")[0]
-    # Outside a web request, version 3 of the SDK sets an error's "transaction" to the last
-    # statement, URL or command, which may quote a payload. So remove a name of several words. An
-    # event of the type "transaction" is a performance trace, and keeps the name that the
-    # application has chosen.
+    # Outside a web request, version 3 of the SDK sets an error event's field "transaction" to the
+    # last statement, URL or command, which may quote a payload. So remove the field if it has more
+    # than one word. The exception is an event whose type is "transaction": that is a performance
+    # trace, and the field holds the name that the application has chosen.
     if event.get("type") != "transaction" and len(str(event.get("transaction")).split()) > 1:
         del event["transaction"]
     if isinstance(breadcrumbs := event.get("breadcrumbs"), dict):

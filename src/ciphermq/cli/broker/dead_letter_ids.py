@@ -69,14 +69,16 @@ async def _check_no_decoy(client: Client, dead: str, wanted: str) -> None:
     """
     from ciphermq.deployment import ADMINISTRATOR
 
-    # The check has to open dead letters, which the administrator normally can't. So skip it.
+    # Finding a decoy requires decrypting the dead letters, which the administrator normally can't
+    # do. So skip the search for the administrator.
     if client.name == ADMINISTRATOR:
         return
     try:
         message_id = str(uuid.UUID(wanted.strip()))
         rows, _ = await read_batches(client, dead, None, 0)
-    # Skip the check if the dead letters can't be listed, because a broker id must work even then.
-    # If something is really wrong, the caller's action reports it.
+    # If `wanted` is no UUID or the dead letters can't be listed, don't look for a decoy. The user
+    # must still be able to act on a dead letter by the id under which the broker stores it. If the
+    # queue or the broker is really unavailable, that action reports the error.
     except (ValueError, AccessRefused, NotFound, Unavailable):
         return
     senders = {row["sender"] for row in rows if message_id in row.get("broker_ids", ())}
@@ -108,13 +110,15 @@ async def _find_copies(client: Client, dead: str, wanted: str, not_found: NotFou
     message_id = str(uuid.UUID(wanted.strip()))
     try:
         rows, _ = await read_batches(client, dead, None, 0)
-    # The client may be allowed to act on dead letters but not to list them. Then only a broker id
-    # works, so report that no dead letter has this one.
+    # The client may be allowed to act on dead letters but not to list them. Without the list, an
+    # Outbox's id can't be looked up. So raise the error that the broker gave when `wanted` was
+    # tried as one of its own ids.
     except AccessRefused:
         raise not_found from None
     await _open_rows(client, dead, rows)
     copies = _copies_of(message_id, rows)
-    # A sender chooses its ids, so one sender could use the id of another's message.
+    # Senders choose their own ids, so several senders' dead letters can have the same id. Refuse to
+    # guess which of them the user means.
     if len({sender for _, sender in copies}) > 1:
         raise _ambiguous(message_id, copies)
     unread = [row for row in rows if row["dead"] and not _may_open(client, row)]

@@ -190,8 +190,9 @@ def drop(
         try:
             return len(await for_each_copy(client, dead, message_id, drop_one))
         except NotFound:
-            # The dead letter may be in the queue of one of the client's topics. Say so, or the
-            # operator would conclude that it is gone.
+            # The dead letter is not in this queue. But a client has a separate dead-letter queue
+            # for each topic that it handles, so point to those queues. Otherwise the operator would
+            # conclude that the dead letter is gone.
             print_note(await note_on_topics(client, dead))
             raise
 

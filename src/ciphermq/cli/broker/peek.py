@@ -44,7 +44,7 @@ def peek(
 
 
 async def has_no_dead_letters(client: Client, dead: str) -> bool:
-    """Return whether the dead-letter queue `dead` doesn't exist, although its main queue does."""
+    """Return whether a queue exists but its dead-letter queue, `dead`, does not."""
     from ciphermq.protocol.ids import DEAD_PREFIX
 
     async def exists(name: str) -> bool:
@@ -91,9 +91,9 @@ async def _read_pages(
             return rows, ""
         if "next" not in page[0]:
             break
-        # A batch has several rows if its messages became dead letters for different reasons.
-        # --count and --skip count batches, so compare the broker's position, not the number of
-        # rows.
+        # --count and --skip count batches, but a batch has several rows if its messages became dead
+        # letters for different reasons. So don't count rows. Use the position in the queue that the
+        # broker sends with each row, whose first part counts batches.
         for row in page:
             if start[0] >= skip + most:
                 return rows, more

@@ -115,8 +115,8 @@ class Placement:
         if name == CATALOG:
             return self.catalog
         if name == CRL and self._has_crl:
-            # A CRL exists already, so restore the backup's into the cache; the broker uses the
-            # newer one.
+            # A CRL file already exists at the configured path. Leave it, and restore the backup's
+            # CRL into the broker's CRL cache. The broker then uses the newer of the two.
             return self.data / CRL_CACHE
         if name == postdated_path(Path(CRL)).name:
             return postdated_path(self.data / CRL_CACHE)

@@ -221,7 +221,7 @@ def _check_options(programs: Sequence[str], given: set[str]) -> None:
             raise UsageError("--name is for one service: install each service separately")
     allowed = {"--name", *_OWN_OPTIONS.get(programs[0], _SERVICE_OPTIONS)}
     if programs == ["renewal"]:
-        allowed.add("--config")  # earlier releases have accepted and ignored it
+        allowed.add("--config")  # earlier releases accepted this option and ignored it
     if wrong := sorted(given - allowed):
         takers = [f"`{program}`" for program, own in _OWN_OPTIONS.items() if wrong[0] in own]
         if wrong[0] in _SERVICE_OPTIONS:
@@ -313,13 +313,14 @@ def _broker_unit(config: Path, name: str, user: str) -> systemd.Unit:
         protection=systemd.hardening([Path(words[0]), *writable]),
         writable=" ".join(systemd.quoted(str(path)) for path in outermost),
     )
-    # An existing log directory may be shared, such as /var/log, so don't give it to the unit's
-    # user.
+    # The unit's user becomes the owner of the broker's own directories, and of directories that
+    # don't exist yet. An existing log directory keeps its owner, because it may be shared, as
+    # /var/log is.
     broker = {config.parent, settings.storage.directory}
     places = [path for path in outermost if path in broker or not path.exists()]
-    # A configuration can name shell commands that fetch secrets. When root runs a command such as
-    # `ciphermq backup`, it refuses to run them from a file that the broker's user can change. So
-    # such a configuration must belong to root.
+    # A configuration can name shell commands that fetch secrets, and `ciphermq backup` and others
+    # may run those commands as root. CipherMQ refuses to do that if the broker's user can change
+    # the configuration file. So such a file must belong to root.
     guarded = config if settings.secret_commands else None
     return systemd.Unit(name, text, user, owned=places, needed=places or [config], guarded=guarded)
 
@@ -373,7 +374,8 @@ def _has_only_private_entries(directory: Path) -> bool:
     """Return whether every entry of `directory` is private to its owner, and warn if one is not."""
     for entry in directory.iterdir():
         if entry.name == "identities":
-            continue  # installing another unit may have made this directory readable
+            # Skip this directory, because installing another unit may have opened it on purpose.
+            continue
         if entry.lstat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
             print(
                 f"warning: {directory} stays closed to the unit's user, since other users could "

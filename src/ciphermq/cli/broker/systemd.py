@@ -107,7 +107,7 @@ def unreachable(user: str, paths: Iterable[Path], *, opened: Sequence[Path] = ()
     """Return why `user`'s unit can't reach this installation or one of `paths`, or None if it can.
 
     A hardened unit has no Linux capabilities, so the modes of directories apply even to root. The
-    directories `opened` are not checked, because the installation changes their modes.
+    directories in `opened` are not checked, because installing the unit makes them accessible.
     """
     skipped = {directory.resolve() for directory in opened}
     for path in (*paths, Path(sys.executable), Path(__file__)):
@@ -131,10 +131,11 @@ def may_write(user: str, directory: Path) -> bool:
 
 
 def _is_permitted(user: str, directory: Path, permission: int) -> bool:
-    """Return whether `user` has a permission, which is given as its mode bit for "others".
+    """Return whether the mode of `directory` gives `user` a permission.
 
-    The result is also True if the mode can't decide: the directory doesn't exist yet, or has an
-    ACL.
+    `permission` is the permission's bit for "others", such as `stat.S_IWOTH`, even if `user` is the
+    owner. The result is also True if the mode can't decide: the directory doesn't exist yet, or has
+    an ACL.
     """
     import pwd
 

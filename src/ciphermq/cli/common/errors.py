@@ -55,8 +55,8 @@ _STATUSES: Final[tuple[tuple[type[errors.CipherMQError], int], ...]] = (
     (errors.TransportError, CONNECTION),
     (errors.RemoteProtocolError, CONNECTION),
     (errors.KeyRecordError, TRUST),
-    # Only a sender gets this error. If a receiver finds a batch too large, the batch becomes a dead
-    # letter instead.
+    # `BatchTooLarge` counts as a usage error, because it ends only a command that sends. If a
+    # receiver finds a batch too large, the batch becomes a dead letter instead.
     (errors.BatchTooLarge, USAGE),
     (errors.BatchError, TRUST),
     (errors.ReceiverFault, TRUST),

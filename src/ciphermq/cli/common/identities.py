@@ -111,7 +111,9 @@ def _recover_forgotten_crls(authority: Authority, directories: list[Path]) -> No
 
     installed: set[bytes] = set()
     for path in directories:
-        with suppress(IdentityError):  # a bad file is replaced or reported with the next CRL
+        # Skip an unreadable CRL file. When the next CRL is distributed, the file is replaced or its
+        # error is reported.
+        with suppress(IdentityError):
             installed.update(files.read_crls(path))
     found = crl_file.signed_by(installed, [authority.certificate])
     _warn_of_slow_clock([authority.revocation_list(), *found])

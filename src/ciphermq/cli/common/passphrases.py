@@ -104,7 +104,9 @@ def existing(
     phrase = given(file)
     if phrase is not None:
         return phrase
-    if given is given_for_identity:  # `--passphrase-file` is then the CA's
+    # This command also opens the CA, and `--passphrase-file` gives the CA's passphrase. So the
+    # prompt must name the identity's own option.
+    if given is given_for_identity:
         return _ask(f"Passphrase of {what}", "--identity-passphrase-file", IDENTITY_VARIABLE)
     return _ask(f"Passphrase of {what}")
 

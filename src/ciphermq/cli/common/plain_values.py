@@ -31,8 +31,9 @@ def convert_in(command: Any, parent: typer.Context | None = None) -> None:
 class _Conversion:
     """Converts one parameter's value if it is simple, and otherwise leaves that to Typer.
 
-    Typer calls ``parameter.get_runtime_param().coerce(...)``. This object replaces that method, and
-    returns itself when it is called.
+    Typer calls ``parameter.get_runtime_param().coerce(...)``. This object is installed in place of
+    `get_runtime_param`. Calling the object returns the object itself, so Typer then calls the
+    `coerce` below.
     """
 
     def __init__(self, parameter: Any) -> None:

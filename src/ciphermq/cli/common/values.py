@@ -19,7 +19,10 @@ from ciphermq.errors import UsageError
 
 @dataclass(frozen=True, kw_only=True)
 class DurationParser:
-    """Parses a duration into a number of `unit`, which is also the unit of a bare number."""
+    """Parses a duration such as ``90s``, and returns it in `unit`.
+
+    A number that is typed without a unit is taken to be in `unit` too.
+    """
 
     unit: str = "s"
     min: float = 0
@@ -43,7 +46,7 @@ class DurationParser:
 
 @dataclass(frozen=True, kw_only=True)
 class SizeParser:
-    """Parses a size into bytes, which are also the unit of a bare number."""
+    """Parses a size such as ``10MB``, and returns bytes. A number without a unit means bytes."""
 
     min: int = 0
     max: int = 2**63 - 1  # the largest integer that the protocol and the catalog hold

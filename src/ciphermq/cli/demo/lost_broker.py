@@ -315,7 +315,8 @@ class LostBrokerRun:
     # --- watching -------------------------------------------------------------------------------
 
     def _administrator(self) -> Any:
-        # URL and passphrase are given, so that environment variables don't apply.
+        # Pass the URL and the passphrase explicitly, so that the user's environment variables can't
+        # override them.
         identity = self._deployment.deployment.identity(ADMINISTRATOR)
         return ciphermq.connect(
             self._deployment.url, identity=identity, passphrase="", wait=_STALL_TIMEOUT

@@ -29,8 +29,8 @@ _SENDER: Final = "alice"
 _RECEIVER: Final = "bob"
 _KILL_RECEIVER_AT: Final = 0.3
 _KILL_BROKER_AT: Final = 0.6
-"""The fractions of the data that must have arrived before each process is killed. The broker is
-killed after the receiver, so that one receiver sees and counts all redeliveries.
+"""The fractions of the data that must have arrived before each process is killed. The receiver is
+killed first, so that its restarted process sees and counts the redeliveries that both kills cause.
 """
 _POLL_INTERVAL: Final = 0.005
 _STALL_TIMEOUT: Final = 120.0
@@ -189,7 +189,8 @@ class DemoRun:
         self._say("the receiver is killed with SIGKILL, and started again")
         deployment.wait_for_consumers(0)
         self._receiver = self._start_receiver(deployment)
-        # The broker is killed next, and a receiver that is still starting would not wait for it.
+        # Wait until the new receiver is consuming. The broker is killed next, and a receiver that
+        # has not connected yet would not wait for the broker to come back.
         deployment.wait_for_consumers(1)
 
     # --- watching -------------------------------------------------------------------------------

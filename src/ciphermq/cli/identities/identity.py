@@ -116,9 +116,10 @@ def add(
         print(f"  ciphermq ca enrol {shlex.join(others)}{at}")
     print(f"\nNext:\n  ciphermq receive --identity {name}{at}")
     move = f"export {name}"
-    # In production, decryption keys rotate, and the running client deletes the old ones. `export`
-    # would leave a copy here that never runs and so keeps them. So suggest `mount --state`, which
-    # moves the keys.
+    # In production, decryption keys are replaced regularly, and the running client deletes the old
+    # ones. `identity export` would leave a copy of the keys on this machine, where no client runs
+    # to delete them. So suggest `identity mount --state`, which moves the keys instead of copying
+    # them.
     if production.is_on(authority):
         move = f"mount {name} {name}/identity --state {name}/state"
     print(f"  ciphermq identity {move}{at}       to take it to another machine")

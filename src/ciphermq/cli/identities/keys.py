@@ -50,8 +50,8 @@ class RecordExport(Protocol):
         """Write the records into `folder`, and return the written files."""
 
 
-# `keys export` is defined here and not in the extension, because the extension's package is slow to
-# import.
+# The extension `amqp` registers here the function that does the work of `ciphermq keys export`. The
+# command itself is defined in this module, because the extension's package is slow to import.
 RECORD_EXPORTS: Final = Seam[RecordExport]("record_exports")
 
 _ClientArgument = Annotated[
@@ -339,7 +339,8 @@ def prune(
     the keys that `keys schedule` manages, which are deleted automatically.
     """
     identity = load_identity(access)
-    # Keep the keys that this identity needs in order to change its own groups.
+    # The records of this identity's own groups are encrypted for some of its keys. Keep those keys,
+    # because the identity needs them to change the groups.
     keep = identity.groups.own_keys()
     gone = identity.keys.prune(now_ms() - round(older_than * DAY * 1000), keep)
     said = f"Deleted {counted(len(gone), 'former sealing key')}."

@@ -34,8 +34,8 @@ async def _wait_unless_idle(
     Raises `Unfinished` if the receiver was not consuming at any point of that time, so that a
     script can tell an outage from an empty queue.
     """
-    # None means no timeout. 0 is for runs that only subscribe or unsubscribe, and must not receive
-    # anything.
+    # If `idle` is None, wait without a timeout. If it is 0, don't wait at all: such a run only
+    # subscribes or unsubscribes, and must not receive anything.
     if not idle:
         await asyncio.wait(tasks, timeout=idle, return_when=asyncio.FIRST_COMPLETED)
         return

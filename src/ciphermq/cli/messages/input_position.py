@@ -122,9 +122,10 @@ class InputPosition:
                 self._store_checksum(database)
 
     def move_to(self, other: InputPosition) -> None:
-        """Hand this input's stored position to the input of `other`, as after a file's rename.
+        """Transfer the stored record of how far this input was sent to the input `other`.
 
-        A later run then reads this input from its start.
+        This is used after a file was renamed. A later run then resumes `other` at that position,
+        and reads a new file under this input's name from its start.
         """
         with self._outbox.transaction() as database:
             for statement in _MOVE:

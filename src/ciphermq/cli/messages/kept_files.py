@@ -74,9 +74,10 @@ def _rename(file: Path, directory: Path, message_id: str, sender: str) -> Path:
     if hasattr(os, "setxattr"):
         with suppress(OSError):
             os.setxattr(file, _SENDER, sender.encode())
-    # The sender's name is only ever a suffix, because ``..`` is a valid client id and no safe file
-    # name. On a file system that ignores case, "Bob" and "bob" collide, so further candidates end
-    # in a number.
+    # The file is named after the message's id. If another sender's file has that name, the sender's
+    # name is appended. The sender's name never stands alone, because ``..`` is a valid client id.
+    # If that file name is taken too, as with "Bob" and "bob" on a file system that ignores case, a
+    # number is appended.
     names = itertools.chain(
         (message_id, f"{message_id}@{sender}"),
         (f"{message_id}@{sender}@{number}" for number in itertools.count(2)),

@@ -84,8 +84,9 @@ class InputMoves:
         """
         if not source.is_named_file:
             return None
-        # A log may have been both moved and rotated. So first transfer the positions of the names
-        # that it may have had before the rotation. The caller handles the rotation itself.
+        # A log file may have been both moved and rotated, such as from old/app.log to
+        # new/app.log.1. So first transfer the stored position to each name that the file may have
+        # had before the rotation (new/app.log). The caller then follows the rotation.
         for path in former_names(source.name):
             if not self._position(path).begun:
                 self._move(await self._moved_with_outbox(path, source), path)
@@ -103,10 +104,11 @@ class InputMoves:
         for former in paths:
             if await self._matches(source.name, former):
                 return former
-        # The input doesn't begin with the bytes that were sent from any of those paths. If the
-        # former file still has its bytes, only the Outbox has moved, and the input is a new file.
-        # Otherwise the input was moved and edited. Return its former path then, so that the input
-        # is refused as changed instead of being sent again.
+        # The Outbox has sent a file from the same relative path, but the input doesn't begin with
+        # the bytes that were sent. If the old file still exists with those bytes, only the Outbox
+        # has moved, and the input is a new file. Otherwise assume that the input was moved and
+        # edited. Then return its former path, so that the input is refused as changed instead of
+        # being sent again.
         for former in paths:
             if not await self._matches(former, former):
                 return former

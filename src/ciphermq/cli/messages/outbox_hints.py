@@ -116,6 +116,8 @@ def _dead(command: str, queue: str, receivers: tuple[str, ...], *words: str) -> 
     from ciphermq.protocol.ids import DEAD_PREFIX, group_owner
 
     reader = group_owner(receivers[0]) or receivers[0]  # a group's owner can decrypt its messages
-    if queue.startswith("-"):  # it would look like an option, so use the "dead." name
+    # A name that begins with "-" would be taken for an option. So name the dead-letter queue
+    # instead, which the command accepts too.
+    if queue.startswith("-"):
         queue = DEAD_PREFIX + queue
     return shlex.join(["ciphermq", "dead", command, queue, *words, "--identity", reader])

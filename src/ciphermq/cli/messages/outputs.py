@@ -1,13 +1,16 @@
 """Writes received batches to a stream or a file. A batch is acknowledged after it is written.
 
 `KeptFile` writes each message exactly once. The file and the Inbox can't be changed in one atomic
-step, so the Inbox is authoritative. The order is::
+step, so the Inbox is authoritative. The steps are:
 
-    commit a pending write  →  append and sync  →  commit "done", which deletes that record  →  ack
+1. Commit a record of the intended write to the Inbox's database.
+2. Append the bytes to the file, and sync them.
+3. Commit the messages as done in the Inbox, which also deletes the record of step 1.
+4. Ack the batch.
 
-After a crash before the second commit, the next start removes the bytes of the pending write, and
-the batch is delivered again. After a later crash the batch is delivered again too, but the Inbox
-drops it as a duplicate.
+After a crash before step 3, the next start uses the record to remove the written bytes, and the
+batch is delivered again. After a crash between steps 3 and 4 the batch is delivered again too, but
+the Inbox drops it as a duplicate.
 """
 
 from __future__ import annotations
@@ -145,8 +148,8 @@ class AppendedFile:
 class _RollBack(Exception):
     """Raised to roll back an Inbox transaction.
 
-    Beginning the transaction has removed the duplicates from its batches, and the rollback doesn't
-    put them back.
+    When an Inbox transaction begins, it removes the duplicate messages from the `Batch` objects
+    that it is given. A rollback doesn't put those messages back.
     """
 
 
@@ -207,9 +210,9 @@ class KeptFile:
         Messages that another receiver with the same Inbox has handled meanwhile are left out.
         """
         delivered = [batch.bits for batch in batches]
-        # Beginning an Inbox transaction removes duplicates from the batches. So begin one before
-        # writing, and roll it back. Removing the duplicates' bytes afterwards would be too late,
-        # because `tail -f` may have passed them on.
+        # The duplicates must be known before writing, because a reader such as `tail -f` could see
+        # them before they were removed from the file again. Beginning an Inbox transaction removes
+        # the duplicates from the batches. So begin one, and roll it back at once.
         try:
             with (
                 self._explained(),
@@ -223,7 +226,8 @@ class KeptFile:
             rendered = [batch.bits for batch in batches]
             data = b"".join(map(self._render, batches))
             if rendered != delivered:
-                # Put the duplicates back into the batches, so that the real transaction acks them.
+                # The duplicates were left out of `data`, but must still be acked. Put them back
+                # into the batches, so that the transaction in `_commit` acks them.
                 for batch, bits in zip(batches, delivered, strict=True):
                     batch.narrow(bits)
             with self._explained(), contextlib.suppress(_RollBack):
@@ -249,8 +253,8 @@ class KeptFile:
         except AlreadyDone:
             self._file.recover()
         except BaseException:
-            # Remove the uncommitted bytes. If the commit has succeeded despite the error, this
-            # removes nothing.
+            # Remove the uncommitted bytes from the file. If the commit succeeded despite the error,
+            # `recover` removes nothing.
             self._file.recover()
             raise
 

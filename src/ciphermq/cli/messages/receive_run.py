@@ -1,4 +1,4 @@
-"""The work of ``ciphermq receive``: passes messages to an output or a command until it stops."""
+"""Does the work of ``ciphermq receive``: writes each message out, or runs a command for it."""
 
 from __future__ import annotations
 
@@ -55,7 +55,8 @@ class ReceivePlan:
     to: Path | None
     files: Path | None
     stores_all: bool
-    """Whether small payloads go to `files` too."""
+    """Whether every payload is saved to a file in the directory `files`, not only the large ones.
+    """
     command: str | None
     reply: bool
     inbox: Path | None
@@ -111,8 +112,9 @@ def _summary_stream(to: Path | None) -> TextIO:
         with suppress(OSError):
             if os.path.samestat(os.fstat(descriptor), to.stat()):
                 summary = sys.stderr if descriptor == 1 else summary
-                # This descriptor refers to the messages' file, but has its own offset. Make it
-                # append, so that it doesn't overwrite messages.
+                # Standard output or standard error is redirected to the same file as the messages,
+                # but has its own offset. Make the stream append, so that it doesn't overwrite
+                # messages.
                 flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
                 fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
     return summary
@@ -170,7 +172,7 @@ class _ReceiveRun:
         self._command = command
         self.received = 0
         self.stored: dict[kept_files.MessageKey, Path] = {}
-        """With --to-dir, the files of the small payloads that are being written."""
+        """With --to-dir, the files to which the current batches' small payloads have been saved."""
         self.interrupted = False
         self.stop = asyncio.Event()
         self._waiting: asyncio.Timeout | None = None
@@ -304,7 +306,8 @@ class _ReceiveRun:
             if self.received == self._plan.count:
                 self.stop.set()
         elif self.interrupted:
-            message.release()  # Ctrl-C killed the command too, so count no failed attempt
+            # Ctrl-C killed the command too. Requeue the message without counting a failed attempt.
+            message.release()
         else:
             print(
                 f"ciphermq: message {message.id}: the command ended with status {status}; the "

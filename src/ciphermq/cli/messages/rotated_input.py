@@ -35,7 +35,9 @@ async def follow_rotation(path: str, position_of: Callable[[str], InputPosition]
     for former in former_names(path):
         sent = await bytes_sent(path, position_of(former))
         if not sent or await bytes_sent(former, position_of(former)):
-            continue  # `path` is a different file, or only a copy of `former`
+            # Skip this name if `path` doesn't begin with the bytes that were sent under it. Also
+            # skip it if `former` still has those bytes, because `path` is then only a copy.
+            continue
         if sent > await bytes_sent(path, position_of(path)):
             position_of(former).move_to(position_of(path))
             return former

@@ -186,7 +186,8 @@ async def _send(
             async with connected(access, identity, wait=plan.broker_wait) as client:
                 if plan.outbox and outbox is not None and isinstance(run, SendRun):
                     await run.send_through(outbox, plan.outbox, client)
-                    # No row is left, so stop keeping old keys for this Outbox.
+                    # An encrypted Outbox has a file that keeps the identity's old keys from being
+                    # deleted. No message that needs those keys is left, so remove the file.
                     if encrypts and not outbox.failed():
                         with suppress(OSError):
                             hold_file(identity.keys, str(outbox.path)).unlink()

@@ -97,7 +97,8 @@ class SendRun:
         self.confirmed = 0
         """Messages confirmed in this run."""
         self.total = 0
-        """Messages of the input so far, including those that earlier runs sent."""
+        """How many of the input's messages have been read so far, including those of earlier runs.
+        """
         self._plan = plan
         self._source = source
         self._advance = advance
@@ -167,8 +168,8 @@ class SendRun:
         confirmed for too long. Unconfirmed messages stay in the Outbox.
         """
         async with client.relay(outbox, patient=False, progress=self._confirmed_so_far) as relay:
-            # Look up how far the input was sent only after the relay has locked the Outbox. Before
-            # that, another run could still advance.
+            # Look up how far the input was sent only after the relay has locked the Outbox. Until
+            # then, another `ciphermq send` could still send more of the same input.
             moves = InputMoves(outbox, file, self._source_key)
             position = await self._resume(outbox, moves)
             self.total = position.messages
