@@ -8,7 +8,8 @@ either in the application's transaction (`application`, `drivers`), or on a conn
 `address` parses where the database is, adds the settings that libpq (`environment`) and SQLAlchemy
 (`engines`) would add, and refuses the `settings` that it can't apply.
 
-Behind a pooler, we leave no state in a session after a transaction: no lock, setting or LISTEN and,
-without `prepare`, no named statement. So everything works with a pooler in transaction mode. The
-application's driver is never imported here before the application has imported it.
+Behind a connection pooler such as PgBouncer, we leave no state in a session after a transaction: no
+lock, no setting and no LISTEN. Named statements are used there only if the application sets
+`prepare`. So everything works with a pooler in transaction mode. The application's driver is never
+imported here before the application has imported it.
 """

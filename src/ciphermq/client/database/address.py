@@ -29,7 +29,9 @@ _PREFIXED: Final = re.compile(r"""(?:psql\s+|jdbc:|[A-Z_]+=|["'])["']?postgres(?
 """Matches a URL that was pasted with a prefix from a provider's console, such as ``psql``."""
 
 _RUN_TOGETHER: Final = re.compile(r"(?:password|pwd)\s*=|://", re.IGNORECASE)
-"""Matches a name that has swallowed the rest of the address because of a wrong separator."""
+"""Matches a host, database or user name that contains a password or a URL. That happens when the
+address has a wrong separator, so that the rest of it is parsed as part of the name.
+"""
 
 _FILES: Final = ("sslcert", "sslcrl", "sslkey", "sslrootcert")
 _PLACE: Final = ("dbname", "host", "port", "user")
@@ -42,7 +44,7 @@ class DatabaseAddress:
         """Parse and check `where` itself, without reading any file or environment variable."""
         self.engine = engines.engine_of(where)
         self.arguments: dict[str, Any] = {}
-        """Keyword arguments for asyncpg, which no URL can hold."""
+        """Keyword arguments for asyncpg that can't be written in a URL, such as an SSL context."""
         self.inherits_options = False
         """Whether server options, such as a search path, come from outside the address."""
         self._given = _with_libpq_names(_settings(where))
@@ -68,8 +70,9 @@ class DatabaseAddress:
                 rules.check(name, value, source)
                 given[name] = value
             elif not given[name] and value and name in _PLACE:
-                # The drivers would disagree: libpq would use its built-in default, and asyncpg the
-                # environment variable.
+                # The address sets this value to empty text, and the environment sets it too. The
+                # drivers disagree about that case: libpq uses its built-in default, and asyncpg
+                # uses the environment variable. So we refuse the address.
                 raise UsageError(
                     f"`{name}` is empty in the database's address, and {source} sets it: remove one"
                 )

@@ -49,8 +49,8 @@ class ApplicationSide:
         self._checked = False
         self._explained = _ExplainedErrors(tables)
         self._explained_commit = _ExplainedErrors(tables, committing=True)
-        # asyncpg has no commit hooks, so an `OSError` during its commit always comes from its
-        # socket.
+        # The application's commit hooks may raise an `OSError` of their own. asyncpg has no such
+        # hooks, so an `OSError` during its commit always comes from its socket.
         self._explained_asyncpg_commit = _ExplainedErrors(tables, committing=True, hooks=False)
 
     def run(self, connection: object, operation: Operation[T], *, transactional: bool = True) -> T:
@@ -104,9 +104,10 @@ class ApplicationSide:
         transaction has been committed.
 
         `on_commit` is called after the commit, even if one of Django's commit hooks raises.
-        `has_entry` is whether the transaction writes an Inbox's entry. If not, the block may begin
-        with ``SET TRANSACTION``. The guard tells whether the write `joined` was made together with
-        ``BEGIN``.
+        `has_entry` is whether the transaction writes an Inbox entry, the row that records a message
+        as done. If it doesn't, the block may begin with ``SET TRANSACTION``. `joined` is a write to
+        send in the same round trip as ``BEGIN`` if possible. The guard's `has_made_joined_write`
+        tells whether that write was made.
         """
         driver = self._blocking(connection)
         with _Guarding(driver, guard.TransactionGuard(cursor=has_entry, joined=joined)) as guarding:
@@ -195,8 +196,8 @@ class ApplicationSide:
         return (yield from operation)
 
     def _blocking(self, connection: object) -> BlockingDriver:
-        # Connections of our own pools may always prepare, because such a pool disables that itself
-        # when it finds a pooler.
+        # A connection from one of our own pools has the attribute `ciphermq_session`. It may always
+        # prepare statements, because our login turns preparing off if it finds a pooler.
         driver = driver_of(connection, self._prepare or hasattr(connection, "ciphermq_session"))
         if not isinstance(driver, BlockingDriver):
             raise UsageError(
@@ -284,7 +285,10 @@ class _Guarding:
             self._hooks = guard_hooks.install(self._driver.raw(), self.guard)
 
     def open(self) -> list[str]:
-        """Return the guard's statements that the library's ``BEGIN`` doesn't carry."""
+        """Install the hooks if that is still to be done, and return the guard's opening statements
+        that the caller must run. None are returned if the hooks add them to the library's
+        ``BEGIN``.
+        """
         if self._hooks is not None:
             if self._hooks.joins_commands:
                 return []

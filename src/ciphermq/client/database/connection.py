@@ -52,8 +52,8 @@ _READ_ONLY: Final = "SELECT WHERE current_setting('transaction_read_only') = 'on
 _MOST_DESCRIBED: Final = 128
 
 _INHERITED: Final[list[object]] = []
-"""The sessions that a forked child has inherited. They are kept alive, because garbage collection
-would close sockets that the parent still uses.
+"""The `_DatabaseSession` objects that a forked child has inherited. This list keeps them alive,
+because garbage collection would close sockets that the parent still uses.
 """
 
 
@@ -69,8 +69,9 @@ class OwnConnection:
             raise UsageError(f"timeout is a number of seconds above 0, not {timeout!r}")
         self._login = where if isinstance(where, DatabaseLogin) else DatabaseLogin(where)
         self._is_reserved = self._login is not where
-        """Whether the connection stays open while idle. That is the default if it doesn't share its
-        login, because then no other connection of that login could need its slot.
+        """Whether the connection stays open while it is idle. A connection that shares its
+        `DatabaseLogin` with others is by default closed when idle, so that the others don't run
+        into the server's connection limit.
         """
         self._tables = tables
         self._timeout = timeout
@@ -84,7 +85,9 @@ class OwnConnection:
         return str(self._login)
 
     def reserve(self) -> None:
-        """Keep the connection open while idle, even if others with the same login need a slot."""
+        """Keep the connection open while it is idle, even if the server has no room for other
+        connections of the same `DatabaseLogin`.
+        """
         with self._starting:
             self._is_reserved = True
             if self._session is not None:
@@ -147,7 +150,7 @@ class OwnConnection:
             watch.is_stopped = True
 
     def create_tables(self) -> None:
-        """Create or upgrade the tables, unless that was done."""
+        """Create or upgrade the tables, unless they are up to date."""
         with self._starting:
             session = self._started()
             creation = session.transact(session.create_tables(), DATABASE_MIGRATION, creating=True)
@@ -188,8 +191,8 @@ class OwnConnection:
             session.end()
 
     def forget(self) -> None:
-        """Drop the parent's session in a forked child, which has inherited its socket but not its
-        thread.
+        """Drop the parent's connection in a forked child. The child has inherited the connection's
+        socket, but not the thread that serves it.
         """
         self._starting = threading.Lock()
         if self._session is not None:
@@ -230,7 +233,9 @@ class _DatabaseSession:
         self._dropped_schema = ""
         self._lacks_standby = False
         self._local: dict[str, str] = {}
-        """The role and the search path that each transaction sets, if the login doesn't."""
+        """The role and the search path that each transaction must set, because the session doesn't
+        have them after the login.
+        """
         self._tables = tables
         self._connection: Any = None
         self._described: dict[str, Any] = {}
@@ -238,14 +243,16 @@ class _DatabaseSession:
         They are unnamed, so the server keeps nothing and gets the text each time.
         """
         self._reads_directly = False
-        """Whether a query may run outside a transaction, without our transactions' settings."""
+        """Whether a read-only query may be sent without ``BEGIN``, and so without the settings that
+        each of our transactions makes.
+        """
         self._checked = False
         self._lock = asyncio.Lock()
         self._loop = greenlets.new_event_loop()
         threads.Thread(target=self._serve, name="ciphermq database", daemon=True).start()
         self.end = weakref.finalize(owner, lambda: self.submit(self._end()))
-        """Ends the thread. It is also called if the owner is garbage-collected without being
-        closed.
+        """Call this finaliser to end the thread. It also runs if the `OwnConnection` is
+        garbage-collected without being closed.
         """
         self.end.atexit = False
         self._process = os.getpid()
@@ -269,8 +276,9 @@ class _DatabaseSession:
         return not (self.is_reserved or self._connection is None or self._lock.locked())
 
     def _release(self) -> bool:
-        """Close the connection if it is spare, and return whether it was. Any thread may call
-        this."""
+        """Close the connection if it is idle and not reserved, and return whether that is the case.
+        Any thread may call this method.
+        """
         if is_spare := self._process == os.getpid() and self._is_spare():
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._close_if_spare)
@@ -290,7 +298,8 @@ class _DatabaseSession:
     def _serve(self) -> None:
         try:
             self._loop.run_forever()
-            # A watch's timer may have started one last task, which sends no query.
+            # The timer of a polling `Watch` may have started one last task. That task sends no
+            # query, so we let it finish.
             if tasks := asyncio.all_tasks(self._loop):
                 self._loop.run_until_complete(asyncio.wait(tasks))
         finally:
@@ -315,8 +324,8 @@ class _DatabaseSession:
             raise failures.explained(error, self._tables, self._place) from error
 
     async def _connect_anew(self) -> None:
-        """Replace the connection. The old one stays open until the new one works, because the
-        server may have no other slot for us.
+        """Replace the connection with a new one. The old one stays open until the new one works,
+        because a server at its connection limit might not let us in again.
         """
         async with self._lock:
             present, self._connection = self._connection, None
@@ -339,7 +348,8 @@ class _DatabaseSession:
             if reading and not begun and self._reads_directly and statement.text in self._described:
                 try:
                     rows = await self._fetch(statement, seconds)
-                    # A former primary would answer queries forever, so disconnect if read-only.
+                    # After a failover, the former primary may keep answering queries as a read-only
+                    # server. So we disconnect if the server has become read-only.
                     if not is_read_only(self._connection):
                         return rows
                     self._disconnect()
@@ -443,7 +453,8 @@ class _DatabaseSession:
         self.has_connected, self._place, self._local = True, session.place, session.local
         self._inherits_options, self.has_pooler = session.inherits_options, session.has_pooler
         self._dropped_schema = session.dropped_schema
-        # At the serialisable level, a direct query could make the application's transactions fail.
+        # If the session's default isolation level is serialisable, a query outside our own
+        # transaction would run at that level, and could make the application's transactions fail.
         self._reads_directly = not session.is_serialisable and not self._local
 
     def _notice(self, _connection: object, notice: Any) -> None:

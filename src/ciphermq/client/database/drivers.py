@@ -143,8 +143,9 @@ class BlockingDriver:
         return self.begin()
 
     def raw(self) -> Any:
-        """Return the driver's connection. If the library `LENDS` it, call this only after
-        `begin`."""
+        """Return the underlying connection of psycopg or another low-level driver. If the library
+        takes that connection from a pool (`LENDS`), call this method only after `begin`.
+        """
         return self._connection
 
     def is_returned(self) -> bool:
@@ -216,8 +217,8 @@ class _DjangoDriver(BlockingDriver):
 
     def watch_commit(self) -> Callable[[], bool]:
         calls: list[bool] = []
-        # Add no hook inside a TestCase, where nothing is committed and the test may count the
-        # hooks.
+        # Inside Django's `TestCase`, our block is not the outermost one, and nothing is committed.
+        # We add no hook there, because the test may count the hooks.
         if self.is_outermost():
             self._connection.on_commit(lambda: calls.append(True))
         return lambda: bool(calls)
@@ -287,8 +288,9 @@ class _AlchemyDriver(BlockingDriver):
         return bool(getattr(self._connection, "closed", True))
 
     def raw(self) -> Any:
-        # The hooks don't support two-phase commit. So hide the driver's connection of such a
-        # session, which then gets only the guard's cursor.
+        # The hooks of `guard_hooks` don't support two-phase commit. For such a session we return a
+        # dummy object, which gets no hooks. Only the guard's cursor then protects the transaction
+        # against an early commit.
         is_two_phase = getattr(self._connection, "twophase", False)
         return object() if is_two_phase else self._core().connection.driver_connection
 

@@ -23,7 +23,9 @@ class EngineSettings(NamedTuple):
     arguments: dict[str, Any]
     """The driver's arguments, which override the URL."""
     session: dict[str, str]
-    """The role and the search path, if the application's code may set them."""
+    """The role and the search path of the engine's connections. This is empty unless the
+    application's code takes part in connecting, and so may set them.
+    """
 
 
 def engine_of(where: object) -> Any:

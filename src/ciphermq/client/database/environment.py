@@ -70,8 +70,8 @@ def _service_files() -> Iterator[tuple[Path, bool]]:
 
 
 def _section(lines: list[str], start: int, path: Path) -> dict[str, tuple[str, str]]:
-    # `configparser` has other rules than libpq, for which the first of two values counts, and no
-    # line continues another.
+    # We don't use `configparser`, because its rules differ from libpq's. In libpq, the first of two
+    # values for a name counts, and a line never continues the previous one.
     found: dict[str, tuple[str, str]] = {}
     for number, line in enumerate(lines[start:], start + 1):
         if line.startswith("["):

@@ -23,10 +23,14 @@ _LOST: Final = ("08", "25P03", "57P")
 """The SQLSTATE prefixes of the temporary errors after which the connection is closed."""
 
 APPLICATION: Final = "the application's database"
-"""How an error names the database if it occurred on the application's own connection."""
+"""The words for the database in an error message, if the error occurred on the application's own
+connection.
+"""
 
 _DISCONNECTED: Final = ("OperationalError", "InterfaceError", "InternalClientError")
-"""The names of the error classes that drivers raise when the server has sent no error."""
+"""The names of the error classes that drivers raise for a connection failure without an error code
+from the server.
+"""
 
 _LIBRARIES: Final = ("psycopg", "psycopg2", "asyncpg", "sqlalchemy", "django")
 _NO_SLOT: Final = re.compile("too many (clients|connections)|remaining connection slots")
@@ -99,8 +103,8 @@ def is_temporary(error: BaseException) -> bool:
     error = original(error)
     names = [kind.__name__ for kind in type(error).__mro__]
     disconnected = any(name in names for name in _DISCONNECTED)
-    # A wrong setting or a refused certificate may have one of these classes, but is also a
-    # `ValueError`, and is not temporary.
+    # A wrong setting or a refused certificate may raise a connection error or an `OSError` too. But
+    # such an error is also a `ValueError`, and is not temporary.
     return (disconnected or isinstance(error, OSError)) and not isinstance(error, ValueError)
 
 
@@ -145,7 +149,9 @@ def may_lack_slot(error: BaseException) -> bool:
 
 
 def failed_login(tables: TableSet, message: str, errors: Sequence[BaseException]) -> CipherMQError:
-    """Return our error for a login that has failed at every host, with `errors`."""
+    """Return our error for a login that has failed at every host. `errors` are the driver's errors
+    for those hosts.
+    """
     failure = tables.error(message, temporary=any(map(is_temporary_at_login, errors)))
     setattr(failure, _LACKS_SLOT, any(map(may_lack_slot, errors)))
     return failure

@@ -1,8 +1,9 @@
 """Keeps the application's code from ending a transaction early.
 
-An Inbox's entry is the first write of its transaction. An early commit would store the entry
-without the rest of the handler's work. After an early rollback, later writes would commit without
-the entry, and would commit again at each attempt. There are two defences:
+An Inbox entry, the row that records a message as done, is the first write of its transaction. An
+early commit would store the entry without the rest of the handler's work. After an early rollback,
+later writes would commit without the entry, and would commit again at each attempt. There are two
+defences:
 
 - The transaction declares a cursor ``WITH HOLD`` whose query fails. PostgreSQL runs that query at
   ``COMMIT``, so it refuses every commit until we have closed the cursor.
@@ -11,8 +12,8 @@ the entry, and would commit again at each attempt. There are two defences:
   it would need a setting of the session, which a pooler would hand to other clients.
 
 The guard's statements are sent together with the library's own ``BEGIN`` and ``COMMIT``, and so
-take no extra round trip. On a service's own connections, the Inbox's entry joins ``BEGIN`` in the
-same way. This module only makes the decisions, and touches no connection.
+take no extra round trip. On a service's own connections, the Inbox entry is sent together with
+``BEGIN`` too. This module only makes the decisions, and touches no connection.
 """
 
 from __future__ import annotations
@@ -66,8 +67,9 @@ def ends_transaction(sql: str) -> bool:
 
 
 def takes_snapshot(sql: str) -> bool:
-    """Return whether a statement may take the transaction's snapshot, as the guard's cursor
-    does."""
+    """Return whether a statement may make PostgreSQL take the transaction's snapshot. Declaring the
+    guard's cursor does that too.
+    """
     return _NO_SNAPSHOT.match(code_of(sql)) is None
 
 
@@ -81,14 +83,20 @@ def broken() -> UsageError:
 
 
 class JoinedWrite(NamedTuple):
-    """A prepared write that can be sent together with ``BEGIN``. It returns one row if it has had
-    its effect. Otherwise it changes nothing, and its caller uses ordinary statements instead."""
+    """A write that is sent in the same round trip as ``BEGIN``, as a prepared statement.
+
+    The write returns one row if it has had its effect. Otherwise it changes nothing, and its caller
+    uses ordinary statements instead.
+    """
 
     prepare: str
-    """The ``PREPARE`` statement. A session remembers only one such statement."""
+    """The ``PREPARE`` statement. `PooledSession` tracks only one prepared statement, so all joined
+    writes on a connection must use the same one.
+    """
     execute: str
-    """The ``EXECUTE`` statement. A script has no parameters, so each value must be a number or
-    hexadecimal digits."""
+    """The ``EXECUTE`` statement. It is sent as part of a multi-statement string, which can't have
+    parameters. So each value in it must be a number or hexadecimal digits.
+    """
 
 
 class PooledSession:
@@ -102,7 +110,9 @@ class PooledSession:
         self.reset = reset
         """Statements that follow ``COMMIT`` or ``ROLLBACK``."""
         self.has_begun = False
-        """Whether the server has answered the present borrower's ``BEGIN``."""
+        """Whether the server has answered the ``BEGIN`` of the code that has now borrowed the
+        connection.
+        """
         self.is_reset = True
         self.may_join = may_join
         """Whether a `JoinedWrite` may be sent on this connection."""
@@ -114,10 +124,12 @@ class TransactionGuard:
     """Tracks one transaction, and decides which statements the application may send in it."""
 
     def __init__(self, *, cursor: bool, joined: JoinedWrite | None = None) -> None:
-        """`cursor` is whether to declare the cursor, after which ``SET TRANSACTION`` fails.
-        `joined` is sent with ``BEGIN`` if the session allows that."""
+        """Create the guard. With `cursor`, it declares the cursor that makes an early ``COMMIT``
+        fail. ``SET TRANSACTION`` is not possible after that declaration. `joined` is a write that
+        is sent together with ``BEGIN``, if the connection allows that.
+        """
         self.has_made_joined_write = False
-        """Whether `joined` was sent, and has had its effect."""
+        """Whether the write `joined` was sent together with ``BEGIN``, and has had its effect."""
         self._joined = joined
         self.opening: list[str] = []
         self.closing = [f"SELECT {DURABLE}"]
@@ -140,8 +152,9 @@ class TransactionGuard:
         self._owner = thread_and_task()
 
     def add_cursor(self) -> str:
-        """Return the statement that declares the cursor, and arrange to close it before the
-        commit."""
+        """Return the statement that declares the cursor which makes an early ``COMMIT`` fail, and
+        arrange to close that cursor before our own commit.
+        """
         self.opening.append(_DECLARE)
         self.closing.insert(0, "CLOSE ciphermq_guard")
         return _DECLARE
@@ -160,8 +173,9 @@ class TransactionGuard:
             raise broken()
 
     def script_for(self, command: str, in_transaction: bool) -> str | None:
-        """Return the script to send in place of a library's own command, or None if the command is
-        to be sent as it is."""
+        """Return the SQL script to send in place of a command of the database library, such as
+        ``BEGIN`` or ``COMMIT``. Return None if the command is to be sent unchanged.
+        """
         if command == "DEALLOCATE ALL" and self.session is not None:
             self.session.has_prepared = False  # psycopg sends this command after each rollback
         if not self._applies(in_transaction):
@@ -195,7 +209,8 @@ class TransactionGuard:
         return "; ".join(statements)
 
     def give_up_joining(self) -> bool:
-        """Stop sending joined writes on this connection, after a script has failed.
+        """Stop sending writes together with ``BEGIN`` on this connection, after a script has
+        failed.
 
         Returns whether that script had a joined write, in which case the caller must repeat the
         command without it. The write may have failed because the application has deallocated the
@@ -208,8 +223,10 @@ class TransactionGuard:
         return True
 
     def sent(self, command: str, status: str) -> None:
-        """Note that the script for `command` has run, and that its last statement has ended with
-        `status`. Raises `UsageError` for a stray commit."""
+        """Note that the script from `script_for` has run in place of `command`, and that its last
+        statement has ended with `status`. Raises `UsageError` if `command` was a ``COMMIT`` that
+        the guard has replaced with a rollback.
+        """
         if self._joined is not None and not self.has_begun:
             self.has_made_joined_write = status == "SELECT 1"
         self.has_begun = True

@@ -1,9 +1,10 @@
 """Hooks that make a driver's connection consult a `TransactionGuard` during one transaction.
 
 The hooks are on the driver's own connection, so they also see statements that bypass Django or
-SQLAlchemy. Neither psycopg nor asyncpg has a public way to install them. A version that lacks the
-private attributes is refused, because a write after a handler's rollback would then commit. Unknown
-drivers get only the guard's cursor.
+SQLAlchemy. Neither psycopg nor asyncpg has a public way to install them. So we use private
+attributes, and refuse a version that lacks them, because a write after a handler's rollback would
+then commit. An unknown driver gets no hooks. It is protected only by the guard's cursor, which
+makes an early ``COMMIT`` fail.
 """
 
 from __future__ import annotations
@@ -37,7 +38,9 @@ _changing = threading.RLock()
 
 
 def install(connection: Any, guard: TransactionGuard) -> Hooks:
-    """Hook a driver's connection, or the one inside a pool's or a monitoring agent's proxy."""
+    """Install the hooks on a driver's connection, and return them. `connection` may also be a proxy
+    that a pool or a monitoring agent has put around the connection.
+    """
     connection = driver_connection(connection)
     kind = hooks_for(failures.library(connection), type(connection))
     guard.session = getattr(connection, "ciphermq_session", None)
@@ -174,8 +177,9 @@ class _Psycopg2Hooks(_CursorHooks):
 
     def check(self, sql: str) -> None:
         super().check(sql)
-        # `commit()` can't be hooked, so only the guard's cursor can refuse it. Declare that cursor
-        # before the first query or write.
+        # psycopg2's `commit()` can't be hooked. An early commit is then stopped only by the guard's
+        # SQL cursor, which makes ``COMMIT`` fail. So we declare that cursor before the first query
+        # or write.
         is_needed = not (self.guard.opening or self.guard.is_off or self.connection.autocommit)
         if is_needed and takes_snapshot(sql):
             with import_module("psycopg2.extensions").cursor(self.connection) as cursor:
@@ -264,8 +268,8 @@ class _PsycopgHooks(_CursorHooks):
 
 
 class _AsyncpgHooks(Hooks):
-    """The hooks for asyncpg. This object replaces the connection's protocol, through which prepared
-    statements and cursors send too.
+    """The hooks for asyncpg. This object takes the place of the connection's protocol object,
+    because all statements pass through there, including prepared statements and cursors.
     """
 
     ATTRIBUTES: Final = ("_protocol", "_transport")

@@ -43,7 +43,8 @@ def as_filter(condition: str) -> str:
 def and_among(column: str, array: str) -> str:
     """Return a redundant condition for a join of an indexed `column` with the elements of `array`.
 
-    Without it, the join may begin with a table that seems empty, and read that whole table.
+    Without this condition, the planner may begin the join with a table that its statistics show as
+    empty, and read that whole table.
     """
     return f" AND /* hint */ {column} = ANY ({array})"
 

@@ -66,14 +66,18 @@ class SessionInfo(NamedTuple):
     has_pooler: bool
     is_serialisable: bool
     local: dict[str, str]
-    """The role and the search path that each transaction must set, if the login doesn't."""
+    """The role and the search path that each transaction must set, because the session doesn't have
+    them after the login.
+    """
     inherits_options: bool
     """Whether server options, such as a search path, come from outside the address."""
     poolers_settings: list[str]
     """Statements that repeat the session settings made by a pooler, for example in
     `connect_query`."""
     dropped_schema: str
-    """The requested schema if the tables of another schema are used instead, or else empty text."""
+    """The schema that the address has requested, if the session lacks that search path and uses the
+    tables of another schema. That happens when a pooler drops the option. Otherwise this is empty.
+    """
 
 
 def is_read_only(connection: Any) -> bool:
@@ -86,7 +90,9 @@ def is_read_only(connection: Any) -> bool:
 
 
 class DatabaseLogin:
-    """How to reach one database. Connections may share it, in any threads and event loops."""
+    """Opens connections to one database. Several connections may share this object, from any
+    threads and event loops.
+    """
 
     def __init__(self, where: object) -> None:
         """Remember the address. Raises `UsageError` if `where` is malformed."""
@@ -112,8 +118,8 @@ class DatabaseLogin:
     async def asyncpg(
         self, tables: TableSet, *, prepares: bool, **options: Any
     ) -> tuple[Any, SessionInfo]:
-        """Connect with asyncpg. With `prepares`, it keeps named statements unless there is a
-        pooler.
+        """Connect with asyncpg. With `prepares`, the connection caches named prepared statements,
+        unless it goes through a pooler.
 
         Raises the error class of `tables`, or `UsageError` for a malformed setting.
         """
@@ -130,8 +136,8 @@ class DatabaseLogin:
             self._raise_unless_rotated(attempt, tables, fetched=fetched)
 
     def psycopg(self, tables: TableSet) -> tuple[Any, SessionInfo]:
-        """Connect with psycopg, in autocommit mode. It prepares statements unless there is a
-        pooler.
+        """Connect with psycopg, in autocommit mode. The connection prepares statements, unless it
+        goes through a pooler.
         """
         library = import_module("psycopg")
         while True:
@@ -169,7 +175,8 @@ class DatabaseLogin:
         except BaseException:
             connection.terminate()
             raise
-        # The statement cache can only be disabled at the login, so connect again.
+        # We have just found a pooler, which would not keep named statements. asyncpg's statement
+        # cache can only be disabled when connecting, so we connect again.
         if caches and session.has_pooler:
             connection.terminate()
             return await self._asyncpg_at(host, attempt, tables, False, options)
@@ -271,8 +278,8 @@ class DatabaseLogin:
     def _raise_unless_rotated(self, attempt: _Attempt, tables: TableSet, *, fetched: bool) -> None:
         """Raise the error that explains why no host has worked.
 
-        Returns instead if a cached password was refused, so that the caller retries with a rotated
-        one.
+        But return if the database has refused the cached password from the key service. That
+        password may have been rotated, so the caller fetches it again and retries.
         """
         if attempt.is_refused and not attempt.address.has_password:
             self._password = None

@@ -1,8 +1,9 @@
 """Lets a connection of our own wait for changes, by ``LISTEN`` or by repeating a query.
 
-All of this runs in the connection's own event loop. A poll from there costs a fraction of a poll
-from the relay's loop, which passes through two more threads. Failures are not reported here: a
-wake-up is only a hint, and the code that acts on it will hit the same failure.
+All of this runs in the connection's own event loop. Polling from there is much cheaper than polling
+from the relay's event loop, because each query from that loop passes through two more threads.
+Failures are not reported here: a wake-up is only a hint, and the code that acts on it will hit the
+same failure.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ class ChannelListener:
         self._connection: object = None
 
     async def attach(self, connection: Any, seconds: float) -> bool:
-        """Listen on `connection`, unless that was done. Return whether the connection is still
-        usable.
+        """Listen on `connection`, unless this listener has already tried that. Return whether the
+        connection is still usable.
         """
         if connection is not self._connection:
             self._connection = connection
@@ -60,8 +61,9 @@ class Watch:
 
     def __init__(self, ask: Ask, query: str, interval: float, on_end: Callable[[], None]) -> None:
         self.is_stopped = False
-        """Any thread may set this to stop the watch. Cancelling a query would close the
-        connection."""
+        """Any thread may set this flag to stop the watch. We don't cancel the watch's task instead,
+        because cancelling a query would close the connection.
+        """
         self._ask = ask
         self._query = query
         self._interval = interval

@@ -79,13 +79,16 @@ def together(*writes: Sql | None) -> Operation[Rows]:
 
 
 def for_rows(text: str, rows: Sequence[Sequence[Any]]) -> Sql | None:
-    """Return a write for `together` with each column of `rows` as an array, or None without
-    rows."""
+    """Return a statement for `together` whose parameters are the columns of `rows`, each as an
+    array. Return None if there are no rows.
+    """
     return Sql(text, *map(list, zip(*rows, strict=True))) if rows else None
 
 
 def for_any(text: str, keys: Sequence[Any]) -> Sql | None:
-    """Return a write for `together` with `keys` as its array parameter, or None without keys."""
+    """Return a statement for `together` whose only parameter is the array `keys`. Return None if
+    there are no keys.
+    """
     return Sql(text, list(keys)) if keys else None
 
 

@@ -25,15 +25,19 @@ if TYPE_CHECKING:
 # ruff: noqa: SLF001 - see above
 
 WORKING_VERSIONS: Final = {"psycopg": "3.3.11", "asyncpg": "0.32.0"}
-"""A version of each hooked driver with which the conformance suite for transactions has passed."""
+"""For each driver whose private attributes we use, a version that has passed our transaction tests.
+An error recommends this version if the installed one lacks an attribute.
+"""
 
 CONNECTION_OPTIONS: Final = ("row_factory", "cursor_factory", "_execution_options")
-"""Where psycopg and SQLAlchemy keep what an application sets on a connection."""
+"""The attributes in which psycopg and SQLAlchemy keep the options that an application can set on a
+connection.
+"""
 
 
 def require_attributes(driver: str, kind: type | None, names: Iterable[str]) -> None:
-    """Raise `InboxError` if the class `kind` lacks one of `names`. That error ends a receiver
-    without failing a message.
+    """Raise `InboxError` if the driver's class `kind` lacks one of the attributes `names`. That
+    error ends the receiver, and doesn't count as a failure of the message.
     """
     for name in names:
         if not hasattr(kind, name):

@@ -35,14 +35,18 @@ IF to_regclass(quote_ident(current_schema()) || '.{entries}') IS NULL
 END IF"""
 
 _USED_FOR: Final = "CipherMQ uses these tables in place of the schema "
-"""The beginning of the SQL comment that `note_used_for` puts on the table of versions."""
+"""The beginning of the SQL comment that `note_used_for` puts on the schema-version table. The name
+of the schema follows.
+"""
 
 
 class TableOwner(Protocol):
     """The identity that uses a set of tables."""
 
     entries: str
-    """The table whose rows would be lost if the identity got new tables."""
+    """The name of the table whose rows the identity would no longer see if it got a new set of
+    tables.
+    """
 
     def is_foreign(self, schema: str) -> Operation[bool]:
         """Whether the tables in `schema`, a quoted name, are another identity's."""
@@ -65,8 +69,9 @@ class TableSet:
         """Define the tables by one script for each version, oldest first.
 
         In a script, each statement ends with a semicolon at the end of a line. `failure` is the
-        class of all errors about these tables. If the table `entries` has rows, a migration refuses
-        to hide it behind a new table.
+        class of all errors about these tables. `entries` names a table. If that table has rows in a
+        later schema of the search path, a migration refuses to hide it by creating a new one in the
+        first schema.
         """
         self.name = name
         self.version = len(scripts)
@@ -178,7 +183,8 @@ class TableSet:
     def check_not_left_behind(self) -> Operation[None]:
         """Raise if new tables would replace tables that are in use outside the search path.
 
-        2.0.0b2 ignored a search path from outside the address, and used the default one.
+        Release 2.0.0b2 ignored a search path that came from outside the address, such as from an
+        environment variable. So it may have created its tables in a default schema.
         """
         table = self._entries if self._owner is None else self._owner.entries
         if (yield from self._schema())[0]:
@@ -218,8 +224,8 @@ class TableSet:
             )
 
     def _schema(self) -> Operation[tuple[str, bool]]:
-        """Return the tables' quoted schema, or empty text, and whether it is later than the first
-        schema of the search path.
+        """Return the quoted name of the schema that has the tables, or empty text if they don't
+        exist. Also return whether that schema comes after the first one in the search path.
         """
         # Query the catalogue directly: the cache behind `to_regclass` may not yet know tables that
         # were created while we waited for the lock.

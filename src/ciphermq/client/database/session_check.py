@@ -54,7 +54,7 @@ class ActualSession(NamedTuple):
 
     user: str
     role: str
-    """The role of the session, or ``none`` if it acts as the user itself."""
+    """The role of the session, or ``none`` if the session has the rights of its login user."""
     search_path: str
     server_encoding: str
 
@@ -68,7 +68,9 @@ class SessionCheck:
     """Compares one new session with what its address has requested."""
 
     def __init__(self, address: DatabaseAddress, tables: TableSet, warned: set[str]) -> None:
-        """`warned` has the warnings that earlier logins have logged, which are not repeated."""
+        """Create the check. `warned` holds the warnings that earlier logins have logged, so that
+        they are not repeated.
+        """
         self._address = address
         self._tables = tables
         self._warned = warned
@@ -116,7 +118,8 @@ class SessionCheck:
             requested_role = role
         wanted = startup_options.schemas_of(path or actual.search_path, requested_role)
         present = startup_options.schemas_of(actual.search_path, role)
-        # With a local search path, the application has chosen the schemas itself.
+        # If each of our transactions sets the search path itself, that path was copied from the
+        # application's connections. The session's own path then doesn't matter.
         if wanted == present or "search_path" in local:
             return ""
         return (yield from self._schemas(wanted, present, actual))

@@ -54,15 +54,17 @@ _MET: Final[Mapping[str, tuple[str, ...]]] = {
     "sslsni": ("1",),
     "target_session_attrs": ("any", "prefer-standby", "primary", "read-write"),
 }
-"""Settings that our connection can't apply, each with the values that it satisfies anyway."""
+"""The settings that our connection can't apply, each with the values that are accepted anyway,
+because the connection already behaves that way.
+"""
 
 _UNSUPPORTED: Final = ("dsn", "oauth_issuer", "replication", "scram_client_key", "servicefile")
 
 _VERIFIED: Final = "sslmode=verify-full with sslrootcert=system, or with your CA's file"
 _SCHEMA: Final = "write options=-csearch_path%3DSCHEMA instead, or remove it for the default schema"
 _REMEDIES: Final = {
-    # We don't silently verify the certificate instead, because that would trust CAs that the user
-    # has not named.
+    # asyncpg has no channel binding. Verifying the server's certificate is the alternative, but we
+    # don't switch to that silently, because it would trust CAs that the user has not named.
     "channel_binding": (
         "its driver, asyncpg, has no channel binding. Write channel_binding=prefer, and have the "
         f"server verified by its certificate instead: {_VERIFIED}"

@@ -1,4 +1,4 @@
-"""Frees a service's idle connections when PostgreSQL has no slot for a new connection.
+"""Closes a service's idle connections when PostgreSQL has reached its connection limit.
 
 Otherwise the idle connections of one part of the service could lock the other parts out forever.
 """
@@ -23,16 +23,21 @@ connections stay open.
 """
 
 _QUEUED_LOGIN: Final = 5.0
-"""After this many seconds, a login is assumed to be waiting for a slot. A full pooler in session
-mode doesn't refuse a client, but answers its first statement only after another client has left.
+"""After this many seconds, we assume that a login is waiting for a free connection. A pooler in
+session mode that is at its limit doesn't refuse a new client. It answers that client's first
+statement only after another client has left.
 """
 
 _SLOT_RELEASE: Final = 0.1
-"""Seconds to wait for the server's process of a closed connection to end and free its slot."""
+"""Seconds to wait after closing a connection, until its server process has ended and no longer
+counts towards the connection limit.
+"""
 
 
 class ConnectionShortage:
-    """Coordinates all connections of one login when slots run out. Any thread may use it."""
+    """Closes the idle connections of one `DatabaseLogin` when the server is at its connection
+    limit, so that a new connection can be made. Any thread may use this object.
+    """
 
     def __init__(self) -> None:
         self._holders: set[WeakMethod[Callable[[], bool]]] = set()
@@ -43,15 +48,17 @@ class ConnectionShortage:
 
     @property
     def has_queued_login(self) -> bool:
-        """Whether a login seems to wait for the slot of another connection."""
+        """Whether a login has taken so long that it probably waits for another connection to
+        close.
+        """
         if not self._logins:
             return False
         beginnings = (at for process, at in self._logins.copy().values() if process == os.getpid())
         return any(clock.source.monotonic() - each >= _QUEUED_LOGIN for each in beginnings)
 
     def release_for_queued_login(self) -> None:
-        """Free idle connections if a login seems to be queued. Owners of idle connections must call
-        this regularly.
+        """Close idle connections if a login seems to be waiting for one of them to close. Whoever
+        keeps idle connections must call this method regularly.
         """
         if self.has_queued_login:
             self._release()
@@ -59,13 +66,13 @@ class ConnectionShortage:
     def on_refusal(self, release: Callable[[], bool]) -> None:
         """Register a bound method to be called after each refused login, while its object lives.
 
-        The method must not block, and must return whether it frees a slot.
+        The method must not block, and must return whether it closes a connection.
         """
         self._holders.add(WeakMethod(release, self._holders.discard))
 
     def connect(self, login: Callable[[], T]) -> T:
-        """Call `login`. If the server has no slot and an idle connection can be freed, try once
-        more.
+        """Call `login`. If that fails at the server's connection limit, and an idle connection can
+        be closed, try once more.
         """
         try:
             with self._logging_in():

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Self
 
 from ciphermq.errors import UsageError
 
-# pytest imports this module at every start, so all else is imported when a broker is used.
+# pytest imports this module at every start. To keep that fast, the other modules are imported only
+# when an `InlineBroker` is used.
 if TYPE_CHECKING:
     from ciphermq._common.quantities import Seconds
     from ciphermq.service.service import Service
@@ -20,7 +21,7 @@ class InlineBroker:
 
     Inside its `with` block, no `Service` of the process needs a broker or an identity, and
     `Service.lifespan` only calls the `on_start` functions. A nested `InlineBroker` starts without
-    messages. A service that is running on a real broker stays there.
+    messages. A service that is already running on a real broker keeps using that broker.
 
     Attributes:
         groups: The members of each group that a handler names in `senders`. The test fills it.

@@ -28,8 +28,8 @@ class CallContext:
 
     def __init__(self, database: InlineDatabase) -> None:
         self._context = Context()
-        # Copy CipherMQ's own variables. They record any enclosing transaction, for which the
-        # handler would otherwise wait.
+        # Copy CipherMQ's own context variables. They record whether the test has a transaction
+        # open, so that the handler doesn't wait for that transaction's lock.
         for variable, value in copy_context().items():
             if variable.name.startswith("ciphermq_"):
                 self._context.run(variable.set, value)
@@ -39,7 +39,8 @@ class CallContext:
     def run(self, function: Callable[[], None]) -> None:
         """Call a plain function in this context."""
         # While an event loop runs in a thread, as with Playwright, Django keeps that thread's
-        # connections in a context variable. The call needs them for the test's transaction.
+        # connections in a context variable. We copy them into the new context, because the handler
+        # must use the connection that has the test's transaction.
         for connection in django_connections.of_this_thread():
             connections = import_module("django.db").connections
             self._context.run(connections.__setitem__, connection.alias, connection)

@@ -67,7 +67,9 @@ class InlineDatabase:
         self._warned: set[str] = set()
         self._aiosqlite: dict[AlchemySource, AiosqliteDatabase] = {}
         self._open_blocks: list[object] = []
-        """A token for each open `Service.transaction` block inside the test's transaction."""
+        """A token for each `Service.transaction` block that is now open as a savepoint in the
+        test's own transaction.
+        """
 
     def inside(self, connection: object) -> InlineDatabase:
         """Return a copy of this database that uses the test's transaction on `connection`."""
@@ -86,12 +88,15 @@ class InlineDatabase:
     def pin_in(self, context: Context) -> None:
         """Make code that runs in `context` use the same database as the caller does now.
 
-        The test's context selects Flask's application, and a handler doesn't get that context.
+        With Flask, the database depends on the current application, which is a context variable of
+        the test. A handler runs in a new context, and so would not see that variable.
         """
         context.run(_pinned.set, _Pinned(self, self.orm(), self.real()))
 
     def watch_own_block(self) -> Callable[[], bool]:
-        """Return a check of whether the current `Service.transaction` block is still open."""
+        """Return a function that tells whether the outermost `Service.transaction` block that is
+        open now is still open.
+        """
         outermost = next(iter(self._open_blocks), None)
         return lambda: outermost in self._open_blocks
 
@@ -119,7 +124,10 @@ class InlineDatabase:
         return sources.source_of(self.where) if sources.is_orm(self.where) else None
 
     def _borrow(self, connection: Any) -> BorrowedConnection:
-        """Wrap the test's connection for the service, which may be set up with another engine."""
+        """Wrap the connection of the test's transaction, so that it gives a handler the usual kind
+        of `db`. The service's sessions are bound to this connection, even if they were set up with
+        another engine.
+        """
         if failures.library(connection) != "sqlalchemy":
             is_async = isinstance(driver_of(connection), AsyncDriver)
             return BorrowedConnection(connection, is_async=is_async)
@@ -133,7 +141,9 @@ class InlineDatabase:
         return enclosing.EnclosingTransaction(self, borrowed, self._warned)
 
     def _taking_over(self) -> AbstractContextManager[None]:
-        """Make `Service.transaction` join the real database's enclosing transaction."""
+        """Return a context manager in which `Service.transaction` joins the transaction that the
+        underlying `ServiceDatabase` has opened, if there is one.
+        """
         outer = enclosing.present()
         return nullcontext() if outer is None else self._enclosing(outer.borrowed)
 
@@ -191,7 +201,7 @@ class InlineDatabase:
 
     @contextmanager
     def calling(self, *, at_start: bool = False) -> Iterator[Any]:
-        """Open a transaction for a plain handler or `on_start` function, and yield its `db`.
+        """Open a transaction for a non-async handler or `on_start` function, and yield its `db`.
 
         Commit hooks run at the end of the block.
         """
@@ -207,7 +217,7 @@ class InlineDatabase:
             ):
                 yield db
         elif source is not None and isinstance(real, SqliteOrmDatabase) and not at_start:
-            # As on a real broker, the handler has the write lock before its first statement.
+            # As in production, the handler holds SQLite's write lock before its first statement.
             with source.connect() as connection:
                 borrowed = source.wrap(connection)
                 with (
@@ -219,7 +229,8 @@ class InlineDatabase:
                     yield db
                 borrowed.committed()
         elif isinstance(real, SqliteFileDatabase) and not at_start:
-            # With `alone=True`, the handler would be able to commit by itself.
+            # `alone=True` is meant for `on_start` functions, and would let the handler commit by
+            # itself. So we open an ordinary transaction.
             with real.transaction() as db, self._enclosing(db):
                 yield db
         else:
@@ -284,10 +295,12 @@ def _savepoint(connection: Any) -> Iterator[None]:
 
 @contextmanager
 def _allowing_readers(connection: Any) -> Iterator[None]:
-    """Let a handler read in a second session, although a database in memory has one connection.
+    """Let a handler read in a second session, although an in-memory database has only one
+    connection.
 
-    SQLAlchemy ends that session with a rollback, which the service refuses inside a handler. The
-    pool would then close the connection, and the database would be lost.
+    SQLAlchemy ends that second session with a rollback on the shared connection, and the service
+    refuses a rollback inside a handler. The pool would then close the connection, and the database
+    would be lost. So we skip that rollback.
     """
     raw = sources.sqlite_connection(connection)
     roll_back = connection.dialect.do_rollback
@@ -320,4 +333,6 @@ def _running_commit_hooks(connection: Any) -> Iterator[None]:
         with capture(using=connection.alias, execute=True):
             yield
     finally:
-        del connection.run_on_commit[before:]  # the test's own capture would run them again
+        # The hooks have run. Remove them, or a `captureOnCommitCallbacks` block in the test would
+        # run them again.
+        del connection.run_on_commit[before:]

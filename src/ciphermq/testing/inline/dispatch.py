@@ -111,8 +111,9 @@ class InlineDispatcher:
             raise arguments.wrong("advance", "from 0 seconds to 100 years", advance)
         queues = self._queues
         last_offset_ms = queues.offset_ms + round(seconds * 1000)
-        # Report uncommitted sends first. Their transaction may hold a database lock for which
-        # `on_start` would wait.
+        # `_take_new` raises if a send is still uncommitted. We check that before starting the
+        # services, because the send's transaction may hold a database lock for which `on_start`
+        # would wait.
         self._take_new(0)
         for service in self._services:
             await service.start(blocks=self._blocks)

@@ -46,17 +46,20 @@ def _is_tests(block: Any) -> bool:
 
 
 def watch_own_block(db: Any) -> Callable[[], bool]:
-    """Return a function that says whether the application's present transaction is still open."""
+    """Return a function that tells whether the application's outermost `atomic` block, as opposed
+    to the test's, is still open.
+    """
     blocks = db.atomic_blocks
     outermost = next((each for each in blocks if not _is_tests(each)), None)
     return lambda: outermost in blocks
 
 
 def would_autocommit(db: Any) -> bool:
-    """Return whether only the test's transaction is open, and production would have none.
+    """Return whether only the test's transaction is open, so that production would be in autocommit
+    mode here.
 
-    That is certain in a request, a handler, a commit hook or a management command. Other code
-    that a test calls may rely on its caller's transaction.
+    We can be sure of that only inside a request, a handler, a commit hook or a management command.
+    Other code that a test calls directly may, in production, run in its caller's transaction.
     """
     if not (db.atomic_blocks and _is_tests(db.atomic_blocks[-1])):
         return False

@@ -28,15 +28,21 @@ class SendMark:
     def __init__(self, status: CommitStatus = CommitStatus.OPEN) -> None:
         self.status = status
         self.place: object = id(self)
-        """Identifies the database to ask. Marks with equal `place` are read with one query."""
+        """Identifies the database that knows the transaction's status. Marks with an equal `place`
+        are read with one query.
+        """
 
     def read(self, marks: Sequence[Self]) -> list[CommitStatus]:
-        """Return the status of each mark's transaction. All `marks` share this mark's `place`."""
+        """Return the status of the transaction that each of `marks` tracks. All of them must belong
+        to the same database as this object.
+        """
         return [each.status for each in marks]
 
 
 def refresh(marks: Iterable[SendMark]) -> None:
-    """Update each mark whose transaction was still open, by asking its database."""
+    """Update the `status` of each tracked transaction that was still open, by asking its
+    database.
+    """
     by_place: defaultdict[object, list[SendMark]] = defaultdict(list)
     for mark in marks:
         if mark.status is CommitStatus.OPEN:

@@ -1,8 +1,8 @@
 """Tracks whether a send in PostgreSQL has committed, by the id of its innermost subtransaction.
 
-Any connection can ask for the status of that id. A row in a table would not do: two open
-transactions can't both create it, and only the sender's connection, which may be asynchronous,
-would see uncommitted rows.
+Any connection can ask for the status of that id. A marker row, as in SQLite, would not work here.
+Two open transactions can't both create its table, and only the sender's connection, which may be
+asynchronous, would see uncommitted rows.
 """
 
 from __future__ import annotations
@@ -109,7 +109,8 @@ class PostgresMark(SendMark):
 def _address_of(connection: Any) -> dict[str, Any]:
     """Return the arguments with which the driver's `connect` reaches the same database.
 
-    The service's settings won't do, because a test may send in another database.
+    We can't use the service's settings, because a test may send messages on a connection to another
+    database.
     """
     library = failures.library(connection)
     if library == "asyncpg":

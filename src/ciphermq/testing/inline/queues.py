@@ -19,7 +19,9 @@ from ciphermq.testing.inline.sent import SentMessage
 
 
 class QueuedCopy:
-    """A message in one queue. Its times are those of `InlineQueues.now_ms`."""
+    """One queue's copy of a sent message, with its delivery state. `due_ms` is a time on the test
+    broker's clock, `InlineQueues.now_ms`.
+    """
 
     def __init__(self, due_ms: int) -> None:
         self.due_ms = due_ms
@@ -49,9 +51,10 @@ class RecordedSend:
         self.is_in_test_transaction = False
         """Whether the message was sent inside the transaction that a test rolls back at its end."""
         self.is_block_open: Callable[[], bool] = lambda: False
-        """Returns whether the application's block around the send is still open.
+        """Returns whether the application's transaction block around the send is still open.
 
-        That block is a savepoint in the test, but would be a transaction in production.
+        That block is only a savepoint in the test's transaction, but would be a real transaction in
+        production.
         """
 
     def queue_of(self, receiver: str) -> str:
@@ -106,18 +109,24 @@ class InlineQueues:
         """How far the test has advanced the broker's clock."""
 
     def now_ms(self) -> int:
-        """The broker's clock, which follows a test's frozen or shifted one."""
+        """Return the broker's time: the current time, even if a test has frozen or shifted it, plus
+        `offset_ms`.
+        """
         return clock.now_ms() + self.offset_ms
 
     def add(self, send: RecordedSend) -> str:
-        """Record a send whose `mark` attribute has been set, and return the message's id."""
+        """Record a send, and return the message's id. The send's `mark`, which tracks whether its
+        transaction commits, must already be set.
+        """
         self.sends.append(send)
         self.by_id[send.sent.id] = send
         return send.sent.id
 
 
 def not_rolled_back(sends: list[RecordedSend]) -> list[RecordedSend]:
-    """Ask the databases, and leave out the sends that were rolled back."""
+    """Return the sends whose transactions have not been rolled back, after asking their
+    databases.
+    """
     marks.refresh(each.mark for each in sends)
     return [each for each in sends if each.mark.status is not CommitStatus.ROLLED_BACK]
 

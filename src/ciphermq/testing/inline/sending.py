@@ -105,7 +105,9 @@ def is_on(db: Any, test_connection: object) -> bool:
 
 
 def _is_services(session: object) -> bool:
-    """Whether a service has made this session, and joined it to a connection."""
+    """Return whether a service has made this session. A service replaces the session's `get_bind`
+    to bind it to its own connection.
+    """
     return "get_bind" in vars(session)
 
 

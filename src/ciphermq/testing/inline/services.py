@@ -46,8 +46,8 @@ class _Lifespan(NamedTuple):
 _lifespans: Final[dict[Service, _Lifespan]] = {}
 """The services whose `lifespan` is open.
 
-All brokers share this dict, because a test module's `TestClient` outlives the brokers of the single
-tests.
+All `InlineBroker`s share this dict, because a module-wide `TestClient` keeps a lifespan open across
+several tests, each of which has its own broker.
 """
 
 
@@ -76,7 +76,7 @@ class InlineServices:
         stand_in.brokers.append(self)
 
     def close(self) -> None:
-        """Give the services back to the enclosing broker, if there is one.
+        """Stop taking over the services' work. If this broker is nested, the outer one takes over.
 
         This also drops the SQLite table in which this broker has tracked which sends committed.
         """
@@ -262,7 +262,8 @@ class InlineService:
     ) -> None:
         """Call `plain` or `asynchronous`, depending on whether `function` is async.
 
-        With `blocks`, this coroutine never suspends, so it can run without an event loop.
+        `blocks` is true if the test has called a non-async method of the broker. This coroutine
+        then never suspends, so it can run without an event loop.
         """
         check = self.database.real().check_function if has_transaction else _allow_any_function
         if not handlers.starts_async(function, check):
@@ -292,14 +293,17 @@ class InlineService:
                 "loop: await `run_until_idle_async` or `deliver_async`"
             )
         else:
-            # With a factory, the runner leaves the thread's current loop as it is.
+            # Given a `loop_factory`, `asyncio.Runner` doesn't replace the thread's current event
+            # loop.
             runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
             with in_any_loop(self.database.where), runner:
                 runner.run(asynchronous())
 
 
 class _AfterStart(ServiceTransaction):
-    """A transaction that first starts its service."""
+    """A `Service.transaction` block that first runs the service's `on_start` functions, unless they
+    have run.
+    """
 
     def __init__(self, service: InlineService) -> None:
         super().__init__(service.database)

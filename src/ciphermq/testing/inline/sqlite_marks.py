@@ -40,13 +40,17 @@ class MarkTable:
         _open_tables.append(self)
 
     def note(self, mark: SqliteMark) -> None:
-        """Remember that the mark's database has this table."""
+        """Remember the database in which `mark` has written its row, so that `drop` can remove the
+        table there.
+        """
         self._newest[mark.connection] = mark
         if mark.file:
             self._files.add(mark.file)
 
     def drop(self) -> None:
-        """Drop the table everywhere. In a file that is locked, a later call drops it."""
+        """Drop the table in every database that has it. If a file is locked now, its table is
+        dropped when the next broker stops, or at exit.
+        """
         _open_tables.remove(self)
         for mark in self._newest.values():
             # Only the sender's connection can reach a database in memory, or a table that it has
@@ -59,7 +63,9 @@ class MarkTable:
 
 
 _open_tables: Final[list[MarkTable]] = []
-"""The tables of the open brokers. New marks go into the last one."""
+"""The `MarkTable` of each open `InlineBroker`, outermost first. A new send writes its row to the
+last table.
+"""
 
 _left_in_files: Final[set[tuple[str, str]]] = set()
 """The file and the name of each table that a stopped broker could not drop yet."""
@@ -146,7 +152,8 @@ class SqliteMark(SendMark):
             return CommitStatus.COMMITTED if self._is_in_file() else self._without_row()
         if not self.connection.in_transaction:
             return CommitStatus.COMMITTED
-        # The connection's open transaction may be a later one than that of the send.
+        # The row exists, and the connection has a transaction open. But that may be a later
+        # transaction, begun after the send's transaction has committed.
         is_committed = self._is_in_file() if self.file else self._has_transaction_ended()
         return CommitStatus.COMMITTED if is_committed else CommitStatus.OPEN
 

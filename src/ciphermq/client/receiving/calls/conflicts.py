@@ -43,8 +43,9 @@ class ConflictRetries:
         self._backoffs: dict[Hashable, Backoff] = {}
 
     def retry(self, message: Message) -> Settlement | None:
-        """Count a conflict, and return the settlement that retries the message. Return None if it
-        has had too many, so that this one counts as an ordinary failure.
+        """Count a serialisation failure or deadlock, and return the settlement that retries the
+        message. Return None if the message has had too many conflicts, so that this one counts as
+        an ordinary failure.
         """
         key, new = identity_of(message), Backoff(CONFLICT_DELAY_INITIAL, CONFLICT_DELAY_MAX)
         with self._lock:

@@ -1,4 +1,4 @@
-"""Calls the handlers of an async `run`, in one task for each slot."""
+"""Calls the handlers of an async `run`, in as many tasks as its `concurrency`."""
 
 from __future__ import annotations
 
@@ -15,23 +15,27 @@ from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.calls.scheduler import HandlerScheduler
 
 _LONGEST_BLOCK: Final = 0.2
-"""Seconds for which calls follow each other without a pass of the event loop. Handlers that never
-wait would otherwise hold up acks, renewals and signals for a whole batch."""
+"""The most seconds for which handler calls follow each other before they yield to the event loop.
+Handlers that never await would otherwise delay acks, deadline renewals and signals until a whole
+batch is handled.
+"""
 
 YIELD_TIME: Final = 0.001
-"""Seconds for which the slots yield to the event loop. Sending an ack needs more than the single
-pass that `sleep(0)` gives.
+"""Seconds for which the worker tasks yield to the event loop. Sending an ack needs more than the
+single loop iteration that `sleep(0)` allows.
 """
 
 
 class _LoopShare:
-    """Makes all slots yield to the event loop together. Otherwise their blocking times would add up
-    within one pass of the loop.
+    """Makes all worker tasks yield to the event loop at the same time. If each yielded by itself,
+    the other tasks would still block the loop, one after another, within the same iteration.
     """
 
     def __init__(self) -> None:
         self.busy = 0.0
-        """Seconds spent in calls that never awaited, since the slots last yielded."""
+        """Seconds spent in handler calls that never awaited, since the worker tasks last
+        yielded.
+        """
         self._resumed = asyncio.Event()
         self._resumed.set()
 
@@ -54,8 +58,10 @@ async def run_in_tasks(
     *,
     passes_call: bool,
 ) -> None:
-    """Make the scheduler's calls in one task for each slot, until there are no more or a task
-    fails. `handler` gets the `HandlerCall` if `passes_call` is true, and otherwise the message."""
+    """Make the scheduler's calls in `concurrency` worker tasks, until there are no more calls or a
+    task fails. `handler` gets the `HandlerCall` if `passes_call` is true, and otherwise the
+    message.
+    """
     caller = asyncio.current_task()
     cancellations = caller.cancelling() if caller else 0
     ending = asyncio.Event()

@@ -84,7 +84,7 @@ def _database_failed(error: BaseException) -> bool:
 
 
 MAX_CONCURRENCY: Final = 1_000_000  # limit
-"""The highest `concurrency` of `run`, which starts a task or a thread for each slot at once."""
+"""The highest `concurrency` of `run`, which starts that many tasks or threads at the beginning."""
 
 
 def _is_async(handler: Callable[..., object]) -> bool:
@@ -141,8 +141,8 @@ class HandlerFailure(enum.IntEnum):
 
 
 def failure_of(error: BaseException, *, database_is_up: bool = False) -> HandlerFailure:
-    """Classify a handler's error. `database_is_up` says that a remote Inbox has just found no
-    outage.
+    """Classify a handler's error. `database_is_up` means that the Inbox's database server has just
+    been checked, and has no outage.
     """
     if isinstance(error, BaseExceptionGroup):
         return max(failure_of(each, database_is_up=database_is_up) for each in error.exceptions)
@@ -174,8 +174,10 @@ def ask_database(inbox: RemoteInbox, error: BaseException, message: Message) -> 
 
 
 def names_of(message: Message) -> dict[str, Any]:
-    """Return the log's fields that identify a message. The ids of an Outbox's messages are
-    encrypted, so the broker and its dead letters know such a message by another id, `broker_id`.
+    """Return the log fields that identify a message.
+
+    A message from an Outbox travels inside another batch, with its own id encrypted. So the broker
+    and its dead letters know that message by a different id, `broker_id`.
     """
     broker_id = message.id
     if (carrier := message.origin.carrier) is not None:

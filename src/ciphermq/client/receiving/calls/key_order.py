@@ -1,4 +1,5 @@
-"""The picker of `run(key=...)`: one key's messages in order, different keys in parallel.
+"""Picks the messages for `run(key=...)`: in order for each ordering key, and in parallel for
+different keys.
 
 The broker never sees a key. It delivers the whole queue, in order, to one exclusive consumer, and
 four rules keep that order for each key:
@@ -45,16 +46,16 @@ _log = get_logger("client")
 
 _COUNTED_MESSAGES: Final = 4096
 """Failed attempts are remembered for this many messages besides those that the receiver holds. A
-count must survive a lost connection, but needs a bound, since its message may never come here
-again.
+message's count must survive a lost connection. But the message may never be redelivered to this
+receiver, so the number of counts needs a limit.
 """
 
 _WARNING_INTERVAL: Final = 60.0
-"""Seconds between two warnings of a full prefetch."""
+"""Seconds between two warnings that waiting messages have filled the prefetch."""
 
 
 def _check_receiver(loop: ReceiveLoop) -> None:
-    """Raise `UsageError` if this receiver can't keep an order for each key."""
+    """Raise `UsageError` if this receiver can't keep the messages of each ordering key in order."""
     if not loop.source.feed.exclusive:
         raise UsageError(
             "`key` needs `receiver(exclusive=True)`: otherwise another consumer could handle "
@@ -68,7 +69,9 @@ def _check_receiver(loop: ReceiveLoop) -> None:
 
 
 class KeyOrder:
-    """A `MessagePicker` that takes the oldest message whose key is free."""
+    """A `MessagePicker` that takes the oldest message whose ordering key is not busy with an
+    earlier message.
+    """
 
     def __init__(
         self,
@@ -94,29 +97,35 @@ class KeyOrder:
         self._queues = KeyQueues()
         self._positions = itertools.count()
         self._requeued_before = 0
-        """The waiting messages before this position were requeued because all handlers hung."""
+        """When all handlers hang, the waiting messages are requeued at the broker. This is the
+        position in the delivery order at which that last happened.
+        """
         self._running: dict[Hashable, KeyedMessage] = {}
-        """The key and the position of each call's message, by the call's key."""
+        """The message of each running call, with its ordering key and position, by
+        `HandlerCall.key`.
+        """
         self._failures: OrderedDict[Hashable, int] = OrderedDict()
         """The number of failed attempts of each message, by `identity_of`."""
         self._unkeyed: Message | None = None
-        """The next message, while its key has not been computed yet. No later message may overtake
-        it.
+        """The next message, while its ordering key has not been computed yet. No later message may
+        overtake it.
         """
         self._newest: DeliveryHolder | None = None
-        """The last delivery taken from the buffer. A consumer's deliveries are lost together, so
-        checking this one is enough.
+        """The last delivery that was taken from the buffer. When the consumer is lost, all its
+        deliveries are lost together, so checking this one is enough to notice that.
         """
         self._confirmations: list[asyncio.Task[None]] = []
         self._asking: asyncio.Task[None] | None = None
         self._confirmed: list[Hashable] = []
-        """Keys whose reject the broker has stored. Only the client's event loop uses this."""
+        """The ordering keys that may continue, because the broker has stored the rejection of their
+        previous message. Only the client's event loop uses this list.
+        """
         self._worker_waits = False
         self._warn_at = -math.inf
         self._note_arrivals_at = -math.inf
         self._old_positions = range(0)
-        """The positions of the messages that the next `_note_arrivals` will report, if they are
-        still here.
+        """The positions of the messages that had already arrived at the last `_note_arrivals`. Its
+        next run reports those of them that are still waiting or running.
         """
 
     # --- in the workers -------------------------------------------------------------------------
@@ -147,8 +156,9 @@ class KeyOrder:
         queues = self._queues
         keys = [self._running[first.key].key]
         calls: list[HandlerCall] = []
-        # We free the busy keys so as to take several messages of one key. That is safe, because no
-        # other worker can take a message during this loop.
+        # A shared transaction may take several messages with the same ordering key. So we mark each
+        # key as free during this loop, and as busy again afterwards. That is safe, because no other
+        # worker can take a message meanwhile.
         queues.free(keys[0])
         try:
             while len(calls) < count:
@@ -180,7 +190,9 @@ class KeyOrder:
                 message.settling.drop(message.bits)
 
     def _enqueue_next(self) -> bool:
-        """Move the buffer's next message to its key's queue. Return False if there is none."""
+        """Move the buffer's next message to the queue of its ordering key. Return False if the
+        buffer has no message.
+        """
         message = self._unkeyed = self._unkeyed or self._buffer.next_uncounted()
         if message is None:
             return False
@@ -204,8 +216,8 @@ class KeyOrder:
         if failure is HandlerFailure.OUTAGE:
             self._pause.begin(error)
         else:
-            # We can't retry: the key is unknown, so later messages with the same key would overtake
-            # this one.
+            # We can't retry the message: its ordering key is unknown, so later messages with the
+            # same key would overtake it.
             _log.error(
                 "a key function failed, so its message becomes a dead letter",
                 **handling.names_of(message),
@@ -248,12 +260,13 @@ class KeyOrder:
             verdict = self._policy(running.message).after(failures, delay)
             delay = verdict.delay if isinstance(verdict, Retry) else 0
         if running.position < self._requeued_before and self._rejection(running.message) is None:
-            # The message's consumer has ended, and a standby may have the queue by now. So the
-            # message goes back to the broker.
+            # All handlers hung while this message was running, so its consumer was ended, and a
+            # standby receiver may have taken over the queue. The message must therefore go back to
+            # the broker, and can't be retried here.
             settling.delivery.requeue_later(bits, delay=None, tried=False)
             return True
-        # Always wait a little. Otherwise a message that is always released would take its slot
-        # again at once, and starve other keys.
+        # Always wait a little before the retry. Otherwise a message that the handler always
+        # releases would run again at once, and starve the messages of other ordering keys.
         due = clock.source.monotonic() + max(delay or 0, RETRY_INTERVAL)
         self._queues.put_back(running._replace(message=redelivery_of(running.message), due=due))
         return True
@@ -269,8 +282,9 @@ class KeyOrder:
         return verdict if isinstance(verdict, Reject) else None
 
     def _reject_if_exhausted(self, waiting: KeyedMessage) -> bool:
-        """Reject a busy key's message if it has no attempt left, and then free the key. Return
-        whether the message was rejected."""
+        """Reject a message if it has no delivery attempt left, and return whether it was rejected.
+        Its ordering key must be busy, and is freed once the broker has stored the rejection.
+        """
         message = waiting.message
         if (rejection := self._rejection(message)) is None or message.settling.delivery.lost:
             return False
@@ -289,7 +303,8 @@ class KeyOrder:
         # A message that timed out has not failed if its commit was already under way, and
         # succeeded.
         failed = (settling.nacked | settling.timed_out) & ~settling.committed & message.bits
-        # After a failure or a redelivery, the key's first waiting message is this same message.
+        # After a failure or a redelivery, this same message is waiting at the front of its ordering
+        # key's queue. We keep `first` only in that case.
         if first is not None and identity_of(first.message) != identity_of(message):
             first = None
         if not failed:
@@ -311,7 +326,8 @@ class KeyOrder:
 
     def _free_after_reject(self, key: Hashable) -> None:
         if (background := self._buffer.background) is not None:
-            # The reject may still wait in the background commits, so we queue behind it.
+            # The rejection may still be queued behind the Inbox's background commits. So we wait
+            # for the broker's confirmation only after those commits.
             background.store([], lambda: self._await_reject(key))
         else:
             self._timer.call_soon(lambda: self._await_reject(key))
@@ -330,13 +346,16 @@ class KeyOrder:
             self._timer.call_soon(self._source.wake)
 
     def _warn_if_full(self, now: float) -> None:
-        """Warn if a worker is idle because the messages of busy keys fill the prefetch."""
+        """Warn if a worker is idle because the prefetch is full of messages that wait for an
+        earlier message with the same ordering key.
+        """
         queues = self._queues
         full = queues.count + len(self._running) >= self._source.feed.credit.target()
         if queues.count and now >= self._warn_at and (full or queues.size >= limits.PREFETCH_BYTES):
             self._warn_at = now + _WARNING_INTERVAL
             longest = queues.longest()
-            # The key is part of the plaintext, so the log names one of its messages instead.
+            # The ordering key comes from the decrypted message, and must not be logged. So the log
+            # names one of the key's messages instead.
             _log.warning(
                 "messages that wait for their key fill the prefetch, so other keys wait too",
                 queue=self._source.queue,
@@ -357,7 +376,9 @@ class KeyOrder:
             self._asking.cancel()
 
     def _ask_max_tries(self) -> None:
-        """Learn during a back-off whether an operator has changed the queue's limit."""
+        """Ask the broker for the queue's `max_tries` in the background, because an operator may
+        have changed that limit.
+        """
         if self._timer.is_running and (self._asking is None or self._asking.done()):
             asking = self._source.counts.ask_max_tries()
             self._asking = self._source.loop.create_task(asking, name="ciphermq max_tries")
@@ -374,13 +395,15 @@ class KeyOrder:
             task.add_done_callback(self._confirmations.remove)
 
     def may_renew(self) -> bool:
-        # Renew, so that waiting messages don't time out. But a renewal covers all messages, and a
-        # hung handler's message must time out.
+        # Renewing the ack deadline keeps the waiting messages from timing out. But a renewal
+        # applies to all unacked messages, and the message of a hung handler must time out. So we
+        # don't renew while there is such a message.
         overdue = [call.message for call in self._calls.snapshot() if call.is_overdue]
         return all(message.settled or message.settling.delivery.lost for message in overdue)
 
     def supervise(self, now: float, supervise_calls: Callable[[float], float]) -> float:
-        # Requeue both before and after `supervise_calls`, which may end a suspension or begin one.
+        # `supervise_calls` may suspend or resume the receiver. The waiting messages must be
+        # requeued in both cases, so we check before and after it.
         self._requeue_if_suspended()
         delay = supervise_calls(now)
         self._requeue_if_suspended()
@@ -392,7 +415,9 @@ class KeyOrder:
         return min([delay, *(each - now for each in times if each > now)])
 
     def _requeue_if_suspended(self) -> None:
-        """While every handler is hung, leave the waiting messages to a standby."""
+        """While the receiver is suspended because every handler is hung, requeue the waiting
+        messages, so that a standby receiver can take them.
+        """
         if not self._loop.suspended:
             return
         for message in [*self._queues.remove(lambda _: True), self._unkeyed]:
@@ -403,8 +428,8 @@ class KeyOrder:
             self._buffer.requeue_put_back()
 
     def _note_arrivals(self, now: float) -> None:
-        """Tell the gap watch about messages that have been here for long, so that it doesn't report
-        them as missing.
+        """Tell the detector of missing messages about those that have been waiting or running here
+        for long, so that it doesn't report them as missing.
         """
         gaps = self._buffer.gaps
         if gaps is None or now < self._note_arrivals_at:

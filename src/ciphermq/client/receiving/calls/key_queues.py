@@ -1,4 +1,6 @@
-"""The messages that wait for a handler, in one FIFO queue for each key. No clock and no I/O."""
+"""The messages that wait for a handler, in one FIFO queue for each ordering key. This module reads
+no clock and does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from ciphermq.client.receiving.messages import Message, memory_of
 
 
 class KeyedMessage(NamedTuple):
-    """A message with its key and its position in the order of delivery."""
+    """A message with its ordering key and its position in the order of delivery."""
 
     position: int
     """A number that rises in the order of delivery, and is unique among the waiting messages."""
@@ -23,7 +25,9 @@ class KeyedMessage(NamedTuple):
 
 
 class KeyQueues:
-    """Gives out the oldest message whose key is free. The key is then busy until `free`."""
+    """Hands out the oldest message whose ordering key is free. That key is then busy, and its other
+    messages wait, until `free` is called.
+    """
 
     def __init__(self) -> None:
         self.count = 0
@@ -35,8 +39,10 @@ class KeyQueues:
         self._batches: Counter[int] = Counter()
         self._queues: dict[Hashable, deque[KeyedMessage]] = {}
         self._busy: dict[Hashable, int] = {}
-        """How many messages of each key are taken."""
-        # The first message of each key that isn't busy is in one of these heaps.
+        """For each busy ordering key, how many of its messages have been taken and have not
+        finished.
+        """
+        # For each ordering key that isn't busy, the first message is in one of these two heaps.
         self._ready: list[KeyedMessage] = []
         self._delayed: list[tuple[float, KeyedMessage]] = []
 
@@ -45,7 +51,7 @@ class KeyQueues:
 
     @property
     def idle(self) -> bool:
-        """Whether no message waits and no key is busy."""
+        """Whether no message is waiting, and no ordering key has a message in progress."""
         return not (self._queues or self._busy)
 
     @property
@@ -54,15 +60,15 @@ class KeyQueues:
         return self._delayed[0][0] if self._delayed else math.inf
 
     def longest(self) -> deque[KeyedMessage]:
-        """Return the messages of the key that has the most."""
+        """Return the waiting messages of the ordering key that has the most."""
         return max(self._queues.values(), key=len)
 
     def first(self, key: Hashable) -> KeyedMessage | None:
-        """Return the oldest waiting message of a key, or None."""
+        """Return the oldest waiting message with this ordering key, or None."""
         return queue[0] if (queue := self._queues.get(key)) else None
 
     def append(self, waiting: KeyedMessage) -> None:
-        """Add a message behind the others of its key."""
+        """Add a message behind the others with the same ordering key."""
         queue = self._queues.setdefault(waiting.key, deque())
         queue.append(waiting)
         self._account(waiting.message, 1)
@@ -70,7 +76,9 @@ class KeyQueues:
             self._schedule(waiting)
 
     def put_back(self, waiting: KeyedMessage) -> None:
-        """Add a message before the others of its key, which must be busy."""
+        """Add a message in front of the others with the same ordering key. That key must be
+        busy.
+        """
         self._queues.setdefault(waiting.key, deque()).appendleft(waiting)
         self._account(waiting.message, 1)
 
@@ -81,7 +89,9 @@ class KeyQueues:
         return bool(self._ready)
 
     def take(self) -> KeyedMessage:
-        """Remove the oldest ready message, and make its key busy."""
+        """Remove and return the oldest ready message. Later messages with its ordering key then
+        wait until `free` is called.
+        """
         taken = heapq.heappop(self._ready)
         queue = self._queues[taken.key]
         queue.popleft()
@@ -96,20 +106,26 @@ class KeyQueues:
         return self._ready[0]
 
     def hold(self, keys: list[Hashable]) -> None:
-        """Make free keys busy, until `free` is called once for each item of `keys`."""
+        """Mark ordering keys that are now free as busy. A key stays busy until `free` has been
+        called as often as the key occurs in `keys`.
+        """
         self._busy.update(Counter(keys))
         self._ready = sorted(each for each in self._ready if each.key not in self._busy)
         self._delayed = sorted(each for each in self._delayed if each[1].key not in self._busy)
 
     def free(self, key: Hashable) -> None:
-        """Let the next message of a busy key be taken."""
+        """Note that one message with this ordering key has finished. If none is left in progress,
+        the key's next message can be taken.
+        """
         if taken := self._busy.pop(key) - 1:
             self._busy[key] = taken
         elif (waiting := self.first(key)) is not None:
             self._schedule(waiting)
 
     def remove(self, unwanted: Callable[[Message], bool]) -> list[Message]:
-        """Remove and return the `unwanted` messages, oldest first. Busy keys stay busy."""
+        """Remove and return the `unwanted` messages, oldest first. Ordering keys that have a
+        message in progress stay busy.
+        """
         everything, removed = sorted(self), []
         self._queues, self._ready, self._delayed = {}, [], []
         for waiting in everything:

@@ -1,4 +1,6 @@
-"""Picks the message for the next call: the interface, and the picker of a `run` without `key`."""
+"""Picks the message for the next handler call. This module has the interface `MessagePicker`, and
+its implementation for a `run` without `key`.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +23,14 @@ def may_share(message: Message) -> bool:
 class MessagePicker(Protocol):
     """Decides in which order messages are handled, and where a message waits until then.
 
-    Workers call the first five methods, and a thread then holds the buffer's lock. The client's
-    event loop calls the other methods.
+    Workers call the first five methods. A worker that is a thread holds the buffer's lock while it
+    does so. The client's event loop calls the other methods.
     """
 
     def take(self) -> HandlerCall | None:
-        """Add a call for the next message to the table and return it, or None if no message is
-        ready."""
+        """Create the call for the next message, add it to the `CallTable` and return it. Return
+        None if no message is ready.
+        """
 
     def take_more(self, first: HandlerCall, count: int) -> list[HandlerCall]:
         """Take up to `count` further calls that may follow `first` in a shared transaction."""
@@ -36,7 +39,9 @@ class MessagePicker(Protocol):
         """Remove calls from the table, and return their messages to their former places."""
 
     def hold_during_pause(self, message: Message) -> None:
-        """Keep the place of a message whose handler can't work now."""
+        """Keep a message's place in the order while all handlers pause, after its handler has
+        raised `Requeue` or met an outage.
+        """
 
     def finished(self, call: HandlerCall) -> None:
         """Note that a call has ended, and that its message is settled."""
@@ -48,8 +53,9 @@ class MessagePicker(Protocol):
         """Cancel all background work."""
 
     def may_renew(self) -> bool:
-        """Return whether to renew the unacked messages. A renewal applies to all of them, so it
-        must not protect a message from an ack timeout that is meant for its handler."""
+        """Return whether to renew the ack deadline of the unacked messages now. A renewal applies
+        to all of them, so it would also keep the message of a hung handler from timing out.
+        """
 
     def supervise(self, now: float, supervise_calls: Callable[[float], float]) -> float:
         """Call `supervise_calls`, and do the picker's own timed work around that. Return the
@@ -82,7 +88,8 @@ class QueueOrder:
                 call = calls[key] = HandlerCall(message, key, calls.context.copy())
                 self._buffer.count(1)
                 return call
-            # The earlier call may never return, so let another receiver take the message.
+            # An earlier call for this same message is still running. If that call has timed out, it
+            # may never return, so we let another receiver take the message.
             if earlier.timed_out:
                 message.release(handling.REQUEUE_PAUSE_INITIAL)
             else:
@@ -102,7 +109,8 @@ class QueueOrder:
         for call in calls:
             del self._calls[call.key]
         messages = [each for call in calls for each in (call.message, *call.redeliveries)]
-        # The buffer's messages may have been requeued already, so these must not go back into it.
+        # If the receiver takes no more messages, it may have requeued its buffer already. Messages
+        # that were put back there would be stuck, so we release them to the broker.
         if self._loop.takes_nothing:
             for message in messages:
                 message.release()

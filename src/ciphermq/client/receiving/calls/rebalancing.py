@@ -6,8 +6,8 @@ If it has, the receiver releases the messages that it has not started, and the b
 them. From then on the receiver limits its prefetch to match its rate, or it would get the same
 messages back.
 
-A release counts no attempt. But the message counts as redelivered, which costs a service two more
-transactions. So a receiver that is alone or fast releases nothing.
+Releasing a message doesn't use up a delivery attempt. But the message counts as redelivered, which
+costs a service two more transactions. So a receiver that is alone or fast releases nothing.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ SERVICE_BACKLOG: Final = 2.0  # limit
 consumers. With more, the worker releases those messages."""
 
 _INTERVAL: Final = 1.0
-"""Seconds over which the rate of calls is measured. A limited prefetch holds one interval's
-work.
+"""Seconds over which the rate of calls is measured. Once the prefetch is limited, it holds about as
+many messages as the receiver handles in this time.
 """
 
 
@@ -52,10 +52,11 @@ class Rebalancer:
         self._usable_slots = usable_slots
         self._finished = 0
         self._limit: int | None = None
-        """The most messages to hold, or None before the first release."""
+        """The limit on the prefetch, in messages, or None if no backlog has been released yet."""
         self._carried: list[HandlerCall] = []
-        """The calls that were running at the last release. The new consumer's credit doesn't
-        include them, so they are deducted from the limit.
+        """The calls that were running when the backlog was last released. A release starts a new
+        consumer at the broker, whose prefetch doesn't count these calls' messages. So we deduct the
+        calls from the limit.
         """
         self._watching: asyncio.Task[None] | None = None
 
@@ -88,8 +89,8 @@ class Rebalancer:
                 self._limit = max(self._usable_slots(), finished)
                 self._apply_limit()
             intervals_behind = intervals_behind + 1 if self._is_behind(finished) else 0
-            # Require two intervals in a row, since the receiver may have been idle for most of the
-            # first.
+            # Act only if the receiver was behind for two intervals in a row. It may have been idle
+            # for most of the first interval, which makes its rate look too low.
             if intervals_behind > 1 and await self._source.counts.has_other_consumers():
                 intervals_behind = 0
                 self._release(max(self._usable_slots(), finished))

@@ -12,9 +12,9 @@ One timer in the client's event loop renews messages and finds the overdue calls
 no timer of its own.
 
 While no handler can work, the receive loop is suspended, and the receiver holds no unstarted
-messages. That happens in the pause after a `Requeue`, and while every slot has an overdue call.
-Other receivers can then take the messages, none of them times out here, and they come back in the
-queue's order. Only transient requests stay, since they can't be requeued.
+messages. That happens in the pause after a `Requeue`, and while all `concurrency` calls have
+outlasted their timeout. Other receivers can then take the messages, none of them times out here,
+and they come back in the queue's order. Only transient requests stay, since they can't be requeued.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ from ciphermq.client.receiving.settlements import Disposition, Settlement
 _log = get_logger("client")
 
 _CANCELLATION_GRACE: Final = 0.25
-"""Seconds that a cancelled handler gets to end before its slot counts as hung. Hung slots suspend
-the receiver, which requeues all prefetched messages.
+"""Seconds that a cancelled handler gets to end before it counts as hung. When all calls are hung,
+the receiver is suspended, and requeues all prefetched messages.
 """
 
 _TIMER_MARGIN: Final = 0.25
@@ -61,8 +61,9 @@ class CallOptions(NamedTuple):
     batch: int = 1
     """The most messages that share a transaction. Above 1, a call may be a `SharedCall`."""
     usable_slots: Callable[[], int] | None = None
-    """Returns how many calls could run now. With this function and without a `key`, the receiver
-    rebalances its backlog."""
+    """Returns how many calls could run now. If this function is given and there is no `key`, the
+    receiver releases a backlog to the queue's other consumers.
+    """
 
 
 class HandlerScheduler:
@@ -113,8 +114,9 @@ class HandlerScheduler:
         return shared
 
     def returned(self, call: HandlerCall, result: object) -> None:
-        """Settle the message of a handler that has returned. Raises `UsageError` if `result` is
-        work that has not run."""
+        """Settle the message of a handler that has returned. Raises `UsageError` if `result` is a
+        coroutine or a generator, whose body has not run.
+        """
         if type(call) is SharedCall:
             self._end_shared(call)
             return
@@ -212,12 +214,15 @@ class HandlerScheduler:
 
     @property
     def all_hung(self) -> bool:
-        """Whether every slot has an overdue call."""
+        """Whether as many calls as `concurrency` allows are running, and all have outlasted their
+        timeout.
+        """
         return sum(call.is_overdue for call in self.calls.snapshot()) == self.calls.concurrency
 
     def log_overdue(self) -> float:
-        """Log the overdue calls that the timer misses because the event loop is blocked. Return the
-        seconds in which no further call can become overdue."""
+        """Log the overdue calls that the timer misses because the event loop is blocked. Return how
+        many seconds may pass before the next call can become overdue.
+        """
         late = clock.source.monotonic() - _TIMER_MARGIN
         delay = self.timeout or 0.0
         with self._buffer.lock:
@@ -319,7 +324,9 @@ class HandlerScheduler:
         return delay
 
     def _time_out(self, call: HandlerCall, timeout: float) -> None:
-        """Take the message away from a call that has outlasted the handler timeout."""
+        """Mark a call that has outlasted the handler timeout as timed out, and give its message
+        back for another delivery without waiting for the handler.
+        """
         call.state = CallState.TIMED_OUT
         if type(call) is SharedCall:
             self._time_out_members(call)
@@ -329,19 +336,21 @@ class HandlerScheduler:
         for message in (call.message, *call.redeliveries):
             message.settling.timed_out |= message.bits
             # An Inbox that stores payloads counts attempts in its database, which the handler may
-            # be using. So `_end` nacks that message.
+            # still be using. So its message is not nacked here, but in `_end`, once the handler
+            # returns.
             if inbox is None or not inbox.store_payloads or message is not call.message:
                 message.settling.take_away(message.bits, tried=tried)
 
     def _time_out_members(self, call: SharedCall) -> None:
         self._planner.shared_call_timed_out(call)
-        # Go in reverse, because each retry is added at the front of its key's queue.
+        # Go in reverse, because with ordering keys each retry is added at the front of its key's
+        # queue.
         for member in reversed(call.members):
             for message in (member.message, *member.redeliveries):
                 message.settling.timed_out |= message.bits
                 message.settling.take_away(message.bits, tried=False)
-        # Only the running member stays in the table, so that redeliveries of the other messages
-        # don't wait for its handler to return.
+        # Of the transaction's messages, only the one whose handler is running stays in the table of
+        # calls. Redeliveries of the other messages then don't wait for that handler to return.
         running = call.message
         for member in call.members:
             if member.message is not running:

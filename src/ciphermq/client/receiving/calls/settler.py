@@ -25,8 +25,11 @@ _log = get_logger("client")
 
 
 class Settler:
-    """A settler that leaves the counting of attempts to whoever holds the message, which is usually
-    the broker. No method may block."""
+    """Decides whether a call's message is acked, nacked or released. No method may block.
+
+    This class doesn't count delivery attempts. That is left to whoever holds the message, which is
+    usually the broker.
+    """
 
     def __init__(self) -> None:
         self._conflicts = ConflictRetries()
@@ -35,7 +38,8 @@ class Settler:
 
     def returned(self, message: Message, result: object) -> Settlement:
         """Return the settlement for a handler that has returned. Raises `UsageError` if `result` is
-        work that has not run."""
+        a coroutine or a generator, whose body has not run.
+        """
         if result is not None:
             handling.check_result(result)
         return settlements.ACK
@@ -77,15 +81,16 @@ class Settler:
         return call.timeout_start
 
     def longest_pause(self) -> float:
-        """Return the most seconds for a pause that begins now."""
+        """Return the upper limit, in seconds, for a pause of all handlers that begins now."""
         return math.inf
 
     def paused(self, until: float) -> None:
         """Note that all handlers pause until this time of the monotonic clock."""
 
     def _note_failure(self, message: Message) -> bool:
-        """Return whether this is the message's first failure here, or may be its last. Only
-        those two are logged as errors, which an error tracker shows."""
+        """Record a failure, and return whether it is the message's first in this receiver or may be
+        its last attempt. Only such failures are logged at level ERROR, which error trackers report.
+        """
         is_first = message.id not in self._failed
         self._failed[message.id] = None
         if len(self._failed) > _REMEMBERED_FAILURES:
@@ -93,7 +98,8 @@ class Settler:
         return is_first or self._may_be_last(message)
 
     def _may_be_last(self, message: Message) -> bool:
-        """Return whether this attempt may be the message's last. The broker doesn't say how many of
-        the earlier deliveries were attempts."""
+        """Return whether this attempt may be the message's last. We can't be sure, because the
+        broker reports only the number of deliveries, and not how many of them counted as attempts.
+        """
         policy = RetryPolicy(message.queue, message.origin.max_tries)
         return policy.is_exhausted(message.redeliveries + 1)

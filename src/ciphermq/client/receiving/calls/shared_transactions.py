@@ -1,4 +1,4 @@
-"""Plans shared transactions, in which one slot handles several waiting messages (`batch`).
+"""Plans shared transactions, in which one worker handles several waiting messages (`batch`).
 
 A shared transaction decides only one thing about a message: that it is done. A message that the
 transaction has not committed returns to its place in the receiver. After a failure, each such
@@ -40,28 +40,34 @@ _UNMEASURED_CALL: Final = 0.1
 """Seconds that a call is assumed to take at the start of a backlog."""
 
 _PLANNED_SHARE: Final = 0.8
-"""The part of `SHARED_TRANSACTION_TIME` that a transaction is planned to fill. Returning surplus
-messages costs a statement."""
+"""The fraction of `SHARED_TRANSACTION_TIME` that a transaction is planned to fill. We plan for less
+than the full time, because giving back messages that didn't fit costs an extra SQL statement.
+"""
 
 _SIZE_LIFETIME: Final = 1.0
-"""Seconds for which a measured transaction size stays valid. The next backlog may have slower
-jobs.
+"""Seconds for which a measured number of messages per transaction stays valid. After that,
+transactions start small again, because the next backlog may have slower jobs.
 """
 
 _SLOW_CALL: Final = 1.0
-"""A single call that takes longer than this many seconds is slow in itself, and not just because of
-its commit.
+"""A call with its own transaction that takes longer than this many seconds is slow because of its
+handler, and not just because of its commit.
 """
 
 _log = get_logger("client")
 
 
 class SharedCall(HandlerCall):
-    """The call of a shared transaction. Its `message` and its timeout are those of the member whose
-    handler is running."""
+    """A call that stands for a whole transaction which several messages share.
+
+    Each message has its own `HandlerCall` in `members`. This call's `message` and timeout are those
+    of the message that is being handled now.
+    """
 
     handler_seconds = 0.0
-    """The time that the members' handlers have taken, except the last one."""
+    """The seconds that the handler has taken for the transaction's messages, not counting the last
+    message.
+    """
     failed = False
     """Whether the transaction has ended without a commit. The service sets this attribute."""
     needs_pause = False
@@ -71,7 +77,9 @@ class SharedCall(HandlerCall):
     def __init__(self, members: list[HandlerCall], context: Context, loop: ReceiveLoop) -> None:
         super().__init__(members[0].message, object(), context)
         self.members = members
-        """The members that the scheduler has not ended."""
+        """The calls of the transaction's individual messages, except those that the scheduler has
+        already ended.
+        """
         self._messages = [each.message for each in members]
         self._loop = loop
         for member in members:
@@ -83,7 +91,9 @@ class SharedCall(HandlerCall):
         return self._messages
 
     def messages_in_time(self) -> Iterator[Message]:
-        """Yield each message whose handler may still begin, and restart the timeout for it."""
+        """Yield the transaction's messages one by one, and restart the timeout for each. Stop early
+        if the transaction has used up its time, has timed out, or the receiver can't go on.
+        """
         start = clock.source.monotonic()
         yield self.message
         for message in self.messages[1:]:
@@ -109,13 +119,15 @@ class SharedTransactionPlanner:
         self._timeout = timeout
         self._first_size = min(math.ceil(SHARED_TRANSACTION_TIME / _UNMEASURED_CALL), batch)
         self._size = self._first_size
-        """The current number of messages per transaction. It shrinks for slow calls, so that idle
-        slots can take the messages.
+        """The current number of messages per transaction. It shrinks when calls are slow, so that
+        idle workers can take the other messages.
         """
         self._measured_at = -math.inf
         self._paused_until = -math.inf
         self._retry_at = -math.inf
-        """When calls that were too slow to share a transaction are tried again."""
+        """If calls were too slow to share a transaction, the time at which sharing is tried
+        again.
+        """
 
     def size_at(self, now: float) -> int:
         """Return the most messages for a transaction that begins now."""
@@ -126,18 +138,24 @@ class SharedTransactionPlanner:
         return self._size
 
     def single_call_returned(self, call: HandlerCall) -> None:
-        """Let calls share a transaction if this call was fast."""
+        """Note a call that had its own transaction. If the call was fast, let the next calls share
+        a transaction.
+        """
         if call.timeout_start > call.ended:
-            return  # rebalancing has recalled the call while it waited, so no handler has run
+            # The call never started: its message was requeued for another consumer while it waited.
+            return
         took = call.ended - call.timeout_start
-        # A single call's time includes its commit, so a somewhat slow call deserves another trial.
+        # The time of an unshared call includes its commit, which sharing would save. So if the call
+        # was only somewhat slow, we try sharing again now and then.
         may_retry = took < _SLOW_CALL and call.ended > self._retry_at
         if self._size < 2 and (took < SHARED_TRANSACTION_TIME or may_retry):
             self._size = 2
             self._measured_at = call.ended
 
     def shared_call_ended(self, call: SharedCall, unfinished: int) -> None:
-        """Adapt the size to a transaction that has left `unfinished` of its messages."""
+        """Adapt the number of messages per transaction after a shared transaction has ended.
+        `unfinished` is how many of its messages it has not committed.
+        """
         self._measured_at = call.ended
         if call.needs_pause:
             self._paused_until = max(self._paused_until, call.ended + SHARED_TRANSACTION_PAUSE)
@@ -149,8 +167,10 @@ class SharedTransactionPlanner:
             self._size = max(self._size, self._fitting_size(call))
 
     def shared_call_timed_out(self, call: SharedCall) -> None:
-        """Pause if sharing may have caused the timeout. That happens when a handler's second
-        connection waits for the locks of an earlier call in the same transaction."""
+        """Stop sharing transactions for a while if sharing may have caused this timeout. That
+        happens when a handler opens a second connection, which waits for the locks of an earlier
+        call in the same transaction.
+        """
         message = call.message
         if message is not call.messages[0] and not message.settling.committed & message.bits:
             pause = max(SHARED_TRANSACTION_PAUSE, _PAUSE_IN_TIMEOUTS * (self._timeout or 0))

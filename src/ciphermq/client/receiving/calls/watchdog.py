@@ -17,8 +17,8 @@ _INTERVAL: Final = 0.25
 
 @contextmanager
 def watching(check: Callable[[], float]) -> Iterator[None]:
-    """Call `check` repeatedly in another thread during the block. It returns the seconds until its
-    next call.
+    """Call `check` repeatedly in another thread during the block. `check` returns the seconds to
+    wait until its next call.
     """
     ended = threading.Event()
 
