@@ -22,8 +22,8 @@ _OUR_TABLES: Final = {
     # application's messages.
     "postgresql": "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname = current_schema()"
     " AND tablename ~ '^ciphermq_(inbox_|outbox_|service_|claims$)' AND tablename !~ '_schema$'",
-    # Don't empty the table `ciphermq_outbox_relay`. Its single row is inserted only when the table
-    # is created, so it would stay missing.
+    # In SQLite, don't empty the table `ciphermq_outbox_relay`. There its single row is inserted
+    # only when the table is created, so it would stay missing.
     "sqlite": "SELECT name FROM sqlite_master WHERE type = 'table'"
     " AND name REGEXP '^ciphermq_((inbox|outbox|service)_(?!schema$|relay$)|claims$)'",
 }

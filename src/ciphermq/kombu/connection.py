@@ -31,7 +31,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True):
     """The settings of one Kombu connection: its broker, its identity, and what it accepts."""
 
     url: str | None = None
-    """The broker's URL, or None to use the URL that is stored in the identity."""
+    """The broker's URL, or None to use `$CIPHERMQ_URL`, else the identity's URL."""
     prefix: str = ""
     """The prefix of all queue and exchange names."""
     identity: str | None = None

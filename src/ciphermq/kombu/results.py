@@ -68,9 +68,10 @@ def end_if_in_background() -> None:
     """End the calling greenlet, which waits on a consumer that `claim` has cancelled.
 
     `claim` cancels a result consumer when a new thread or greenlet gets the same id as the
-    consumer's owner. Under gevent and eventlet, Celery collects results in a background greenlet,
-    which would then wait for ever on the cancelled consumer. Without greenlets this function does
-    nothing, because the caller is then an application thread that still wants a result.
+    consumer's owner. Under gevent and eventlet, Celery collects results in a background greenlet.
+    That greenlet would start a new consumer, and go on taking the new owner's results for ever.
+    Without greenlets this function does nothing, because the caller is then an application thread
+    that still wants a result.
     """
     if detect_environment() != "default":
         raise sys.modules["greenlet"].GreenletExit

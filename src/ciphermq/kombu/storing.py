@@ -58,7 +58,11 @@ class TaskTransaction:
         self.committed = True
 
     def store(self, task_id: str | None) -> StoreTask:
-        """Return a function that adds the task `task_id` to the Outbox in this transaction."""
+        """Return a function that adds the task `task_id` to the Outbox in this transaction.
+
+        A retry of the running task is only noted in `retries`, because asking for a retry rolls
+        this transaction back.
+        """
         if task_id == self.task.request.id:
             return self.retries.append
         return for_caller(self.connection)

@@ -1,7 +1,7 @@
 """The little that the core must know about messages of CipherMQ 1.x.
 
-Such messages touch the core in four places. A DELIVER frame or a journal record can hold one, TRACE
-takes its id, the catalog stores a hash of that id, and ``identity.toml`` names a 1.x dialect.
+A PUBLISH frame, a DELIVER frame or a journal record can hold such a message. TRACE takes its id,
+the catalog stores a hash of that id, and ``identity.toml`` names a 1.x dialect.
 Parsing, sealing and opening are in the extension ``ciphermq.v1``.
 """
 

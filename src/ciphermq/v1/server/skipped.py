@@ -108,9 +108,9 @@ class V1SkippedMessages:
         elif self._redelivered_at is not None and not self._discards:
             self._reads_all = True
         else:
-            # The receiver is silent, so redeliver the next message. Do that even if the previous
-            # redelivery got no ack: the receiver never acks a message that it can't decrypt, and
-            # that message must not hold up the others.
+            # The receiver is silent, so redeliver the next message. If the receiver is known to
+            # discard messages, do that even if the previous redelivery got no ack. It never acks a
+            # message that it can't decrypt, and that message must not hold up the others.
             self._redeliver_next()
 
     def _redeliver_next(self) -> None:
