@@ -215,15 +215,16 @@ def test_an_async_call_is_cancelled_and_keeps_its_claim_until_it_has_ended(
     assert events[:3] == ["begun", "cleaned up", "begun"]
 
 
+@pytest.mark.parametrize("code", ["disk_full", "insufficient_privilege"])
 def test_a_record_that_fails_is_repeated_without_the_function(
-    database, broker, resending_shop, job, caplog
+    code, database, broker, resending_shop, job, caplog
 ):
     service = replica(broker, database.url, job.plain)
     (message_id,) = place(resending_shop, 1)
     until(lambda: job.calls)
     database.execute(
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS"
-        " $$ BEGIN RAISE 'the disk is full' USING ERRCODE = 'disk_full'; END $$;"
+        f" $$ BEGIN RAISE 'refused' USING ERRCODE = '{code}'; END $$;"
         "CREATE TRIGGER refuse BEFORE INSERT ON ciphermq_inbox_done EXECUTE FUNCTION refuse()"
     )
     job.may_end.set()
@@ -233,6 +234,28 @@ def test_a_record_that_fails_is_repeated_without_the_function(
     database.execute("DROP TRIGGER refuse ON ciphermq_inbox_done")
     broker.wait_until_idle()
     assert (job.calls, resending_shop.state(message_id).status) == ([1], "done")
+
+
+def test_a_service_that_stops_waits_for_a_record(file, broker, shop, job, monkeypatch):
+    monkeypatch.setattr(worker, "_LAST_ACKS", 0)
+    service = replica(broker, file, job.plain)
+    runner, record, failures = service._runner, SqliteClaims.record, []
+
+    def record_late(*arguments):
+        runner.stop()
+        if len(failures) < 3:
+            failures.append(InboxError("the database is locked"))
+            failures[-1].temporary = True
+            raise failures[-1]
+        return record(*arguments)
+
+    monkeypatch.setattr(SqliteClaims, "record", record_late)
+    job.may_end.set()
+    place(shop, 1)
+    until(lambda: service._runner is None)
+    with closing(sqlite3.connect(file)) as db:
+        assert db.execute("SELECT * FROM ciphermq_claims").fetchall() == []
+    assert (job.calls, len(failures)) == ([1], 3)
 
 
 def test_claims_are_renewed_while_the_event_loop_is_blocked(where, broker, shop, job, monkeypatch):

@@ -6,14 +6,18 @@ import asyncio
 import functools
 import sqlite3
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
 
 import pytest
 from sqlalchemy import create_engine, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 from ciphermq import Message, Service
 from ciphermq.errors import UsageError
+from ciphermq.service.sqlite.claims import SqliteClaims
 from ciphermq.testing import InlineBroker
 from support.databases import django_connection
 from support.handler_stacks import STACKS, Stack
@@ -162,6 +166,51 @@ def test_a_global_session_commits_for_real_and_is_removed_after_each_call(runner
     engine.dispose()
 
 
+@pytest.mark.parametrize("kind", ["plain", "async", "inline"])
+def test_a_function_is_done_although_its_session_has_lost_its_connection(kind, database, request):
+    """The function reads, and then waits until PostgreSQL has ended the idle transaction."""
+    url, calls = database.url.replace("postgresql:", "postgresql+psycopg:"), []
+    if kind == "async":
+        engine = create_async_engine(url)
+        session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+    else:
+        engine = create_engine(url)
+        session = scoped_session(sessionmaker(engine))
+    backend = text("SELECT pg_backend_pid()")
+
+    def lose_connection(pid):
+        calls.append(session())
+        database.execute(f"SELECT pg_terminate_backend({pid}, 100000)")
+
+    def plain(order: Order):
+        lose_connection(session.scalar(backend))
+
+    async def asynchronous(order: Order):
+        lose_connection(await session.scalar(backend))
+
+    service = Service("billing", database=session)
+    service.handler(senders="shop", transaction=False)(asynchronous if kind == "async" else plain)
+    if kind == "inline":
+        shop = Service("shop", database=request.getfixturevalue("file"))
+        with InlineBroker() as inline:
+            place(shop, 1)
+            with pytest.raises(DBAPIError):
+                inline.run_until_idle(service)
+            inline.run_until_idle(service)
+    else:
+        (broker := request.getfixturevalue("broker")).run(service, database=session)
+        place(request.getfixturevalue("shop"), 1)
+        broker.wait_until_idle(allow_errors=True)
+    assert (len(calls), engine.pool.checkedout()) == (1, 0)
+    if kind == "async":
+        assert session.registry.registry == {}
+        broker._services[-1].close()
+        asyncio.run(engine.dispose())
+    else:
+        assert not session.registry.has()
+        engine.dispose()
+
+
 def test_djangos_connection_is_in_autocommit_mode_and_is_closed_afterwards(database, broker, shop):
     from django.db import connections
 
@@ -205,15 +254,16 @@ def test_waiting_calls_take_no_connection_from_other_handlers(database, broker, 
         broker._services[-1].close()
 
 
+def traced(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        return function(*args)
+
+    return wrapper
+
+
 def test_an_async_function_behind_a_plain_wrapper_runs_once_and_can_reply(file, broker):
     service, calls = Service("billing", database="unused.db"), []
-
-    def traced(function):
-        @functools.wraps(function)
-        def wrapper(*args):
-            return function(*args)
-
-        return wrapper
 
     @service.handler(senders="shop", transaction=False)
     @traced
@@ -224,3 +274,31 @@ def test_an_async_function_behind_a_plain_wrapper_runs_once_and_can_reply(file, 
     broker.run(service, database=file)
     assert broker.connect_sync("shop").request("billing", "ping", timeout=200).text == "PING"
     assert calls == ["ping"]
+
+
+def test_a_call_can_reply_although_it_began_before_the_wrapper_proved_async(
+    file, broker, monkeypatch
+):
+    service, calls = Service("billing", database="unused.db"), []
+    take, is_waiting = SqliteClaims.take, threading.Event()
+
+    def take_slowly(self, claim, message):
+        if message.text == "slow":
+            is_waiting.set()
+            until(lambda: calls)
+        return take(self, claim, message)
+
+    @service.handler(senders="shop", transaction=False)
+    @traced
+    async def answer(question: str, message: Message):
+        calls.append(question)
+        await message.reply(question.upper())
+
+    monkeypatch.setattr(SqliteClaims, "take", take_slowly)
+    broker.run(service, database=file)
+    ask = functools.partial(broker.connect_sync("shop").request, "billing", timeout=200)
+    with ThreadPoolExecutor() as pool:
+        slow = pool.submit(ask, "slow")
+        until(is_waiting.is_set)
+        assert (ask("quick").text, slow.result().text) == ("QUICK", "SLOW")
+    assert calls == ["quick", "slow"]

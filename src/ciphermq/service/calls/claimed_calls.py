@@ -67,6 +67,11 @@ class ClaimedMessage(HandlerMessage):
         self._is_acked = False
 
     @property
+    def is_async(self) -> bool:
+        """Whether this message was made for a coroutine function, which awaits its replies."""
+        return self._is_async
+
+    @property
     def settled(self) -> bool:
         return self._is_acked or self.requested_settlement is not None
 
@@ -82,8 +87,8 @@ class ClaimedMessage(HandlerMessage):
 class ClaimedCaller(HandlerCaller):
     """Makes and settles the calls of one handler. Create this object in the service's event loop.
 
-    `slots` are apart from those of the handlers with a transaction, because these calls need no
-    connection, and must not keep a call that does from starting.
+    These calls don't share their `slots` with the handlers that have a transaction. Otherwise calls
+    that need no connection could keep those handlers waiting.
     """
 
     def __init__(
@@ -136,8 +141,17 @@ class ClaimedCaller(HandlerCaller):
                 # 4. Run the function, without a transaction.
                 self._run_function(call, message)
             except Exception as error:  # noqa: BLE001 - a handler may raise anything
-                # 5. Count a failure, and decide between another attempt and a rejection.
-                return self._record_failure(source, message, error)
+                if not call.has_succeeded:
+                    # 5. Count a failure, and decide between another attempt and a rejection.
+                    return self._record_failure(source, message, error)
+                # Closing the ORM's session fails if the database has dropped its connection while
+                # the function was waiting. The function's work is done all the same.
+                _log.warning(
+                    "a handler has returned, so its message is done, but the clean-up after the "
+                    "call has failed",
+                    **self._names(message),
+                    exc_info=error,
+                )
             # 6. Record the message as done, even if the call has timed out.
             self._record_done(source, claim, message)
         self._count_committed(measured.seconds)
@@ -162,8 +176,10 @@ class ClaimedCaller(HandlerCaller):
         return None
 
     def _record_done(self, source: CallSource, claim: Claim, message: Message) -> None:
-        """Record the message as done, and wait for the database if necessary. Requeuing the
-        message instead would run the function again.
+        """Record the message as done, and keep trying until that works.
+
+        We retry even an error that needs an operator, such as a missing privilege. Requeuing the
+        message or ending the service would run the function again.
         """
         work = TransactionWork(source.inbox, [message])
         pauses = Backoff()
@@ -174,7 +190,7 @@ class ClaimedCaller(HandlerCaller):
                     was_held = self._claims.store.record(claim, message)
                     break
                 except InboxError as error:
-                    if not is_unavailable(error):
+                    if self.admission.is_stopping and not is_unavailable(error):
                         raise
                     self._note_unrecorded(message, error, is_first=not pauses.attempts)
                 clock.source.sleep(pauses.next())
@@ -199,19 +215,21 @@ class ClaimedCaller(HandlerCaller):
 
     # --- the function ---------------------------------------------------------------------------
 
-    def _run_function(self, call: HandlerCall, message: HandlerMessage) -> None:
+    def _run_function(self, call: HandlerCall, message: ClaimedMessage) -> None:
         if self.admission.is_stopping:
             raise Requeue("the service stops before the call has begun")
         call.restart_timeout()
         try:
             with span_of(message):
                 payload = self._decode(message)
-                if self._is_async:
+                # Ask the message, because another call may have changed `self._is_async` since.
+                if message.is_async:
                     call.thread = None  # this thread's stack would not show the function
                     self._loop.run(self._await_function(call, payload, message))
                 else:
                     with as_in_view(self._database.orm):
                         self._handle(payload, None, message)
+                        call.has_succeeded = True
         finally:
             call.restart_timeout(after=math.inf)
             # Django keeps a persistent connection for each thread, which an idle worker would hold.
@@ -223,6 +241,7 @@ class ClaimedCaller(HandlerCaller):
         async def in_view() -> None:
             async with as_in_async_view(self._database.orm):
                 await self._handle_async(payload, None, message)
+                call.has_succeeded = True
 
         task = cast("asyncio.Task[None]", asyncio.current_task())
         try:

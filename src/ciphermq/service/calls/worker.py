@@ -159,16 +159,24 @@ class QueueWorker:
         self._admission.is_stopping = True
         if self._receiver is not None:
             self._receiver.stop()
-        await self._let_calls_end(task)
+        records_until = clock.source.monotonic() + self.handler.timeout
+        await self._let_calls_end(task, records_until)
         # A call that was waiting for a connection has started meanwhile, so wait again.
         if min(self._ages(), default=1) < 1:
-            await self._let_calls_end(task)
+            await self._let_calls_end(task, records_until)
 
-    async def _let_calls_end(self, task: asyncio.Task[None]) -> None:
+    async def _let_calls_end(self, task: asyncio.Task[None], records_until: float) -> None:
         while not task.done() and min(self._ages(), default=1) < 1:
             await asyncio.wait((task,), timeout=_POLL)
+        # A function with `transaction=False` may have returned while its record still waits for the
+        # database. If the process ended now, another worker would run the function again.
+        while self._has_pending_record() and clock.source.monotonic() < records_until:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL)
         if self._receiving and min(self._ages(), default=0) < _ALL_HUNG:
             await asyncio.wait((task,), timeout=_LAST_ACKS)
+
+    def _has_pending_record(self) -> bool:
+        return any(call.has_succeeded for call in self.calls_in_transaction())
 
     async def _receive(self, client: Client) -> None:
         if self.handler.is_group:

@@ -34,7 +34,7 @@ async def as_in_async_view(source: object) -> AsyncIterator[None]:
             # A blocking session is left alone, because it may belong to the event loop's thread,
             # which other tasks share. Flask removes its own session with the application context.
             if source.is_async:
-                await source.scoped.remove()
+                await _remove_async(source.scoped)
 
 
 def _app_context(source: AlchemySource) -> AbstractContextManager[object]:
@@ -49,6 +49,16 @@ def _fresh_session(scoped: Any) -> Iterator[None]:
     try:
         yield
     finally:
-        scoped.remove()
-        if former is not None:
-            scoped.registry.set(former)
+        try:
+            scoped.remove()
+        finally:
+            scoped.registry.clear()  # `remove` keeps a session that it has failed to close
+            if former is not None:
+                scoped.registry.set(former)
+
+
+async def _remove_async(scoped: Any) -> None:
+    try:
+        await scoped.remove()
+    finally:
+        scoped.registry.clear()  # `remove` keeps a session that it has failed to close

@@ -67,6 +67,7 @@ class InlineCall(HandlerCaller):
             if not self._handler.has_transaction:
                 with as_in_view(self._inline.orm()):
                     self._handle(self._decode(message), None, message)
+                    self._copy.outcome = "done"  # even if the clean-up fails
                 return
             with self._inline.calling() as db:
                 self._handle(self._decode(message), db, message)
@@ -78,6 +79,7 @@ class InlineCall(HandlerCaller):
             if not self._handler.has_transaction:
                 async with as_in_async_view(self._inline.orm()):
                     await self._handle_async(self._decode(message), None, message)
+                    self._copy.outcome = "done"  # even if the clean-up fails
                 return
             async with self._inline.calling_async() as db:
                 await self._handle_async(self._decode(message), db, message)

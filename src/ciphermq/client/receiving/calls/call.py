@@ -57,7 +57,13 @@ class HandlerCall:
     waiting_for_slot = False
     """Whether the call waits for one of the slots that several handlers share."""
     in_transaction = False
-    """Whether the call is in its transaction, or is about to begin it."""
+    """Whether the call is in its transaction, or is about to begin it. With `transaction=False`,
+    whether the call is running the function or recording its outcome.
+    """
+    has_succeeded = False
+    """Whether a function with `transaction=False` has returned normally, and so must not run
+    again.
+    """
     thread: int | None = None
     """The id of the thread that makes a plain call."""
     cancel_statement: Callable[[], object] | None = None
