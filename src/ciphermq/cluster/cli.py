@@ -185,7 +185,7 @@ def _show_status(note: MoveNote | None, *, absent: bool, as_json: bool, vhost: s
 
 
 def _not_reversed(note: MoveNote) -> str:
-    """Return the error text for a move that is going in the opposite direction to ours."""
+    """Return the error text for when the recorded move goes to another engine than we asked for."""
     if not note.not_turned:
         return f'another command has asked for a move to engine.kind = "{note.target}"'
     return (

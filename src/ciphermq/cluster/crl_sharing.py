@@ -34,8 +34,8 @@ which returns no rows unless a CRL has changed.
 """
 
 _EXTRA_ROWS: Final = 8
-"""How many rows each CA has in addition to the row for its CRL in use. Another CRL needs such a row
-only while it revokes a certificate that no newer CRL revokes.
+"""How many database rows each CA has for further CRLs, beside the row for its CRL in use. An older
+CRL needs such a row only while it revokes a certificate that no newer CRL revokes.
 """
 
 _log = get_logger("server")
@@ -140,9 +140,10 @@ class SharedCrls:
         parts: Sequence[RevocationList],
         in_first: RevocationList | None,
     ) -> int:
-        """Store in the extra `rows` those CRLs in `parts` that the main row doesn't make redundant.
+        """Store a CA's further CRLs in its extra `rows`; return how many found no free row.
 
-        `in_first` is the CRL that the main row will hold. Return how many CRLs found no free row.
+        `parts` are this server's CRLs of that CA, and `in_first` is the CRL that the CA's main row
+        will hold. That CRL is left out, and so is any older CRL that adds no revocation.
         """
         kept = crl_merge.without_redundant([*parts, in_first] if in_first else parts)
         wanted = {crl.der: crl for crl in kept if in_first is None or crl.der != in_first.der}

@@ -166,18 +166,18 @@ def verify(
 def revoked_key(
     record: bytes, client: str, verifier: ChainVerifier, now_ms: int
 ) -> tuple[bytes, int] | None:
-    """Return the signing key's hash and the record's version, if its certificate is revoked.
+    """Check whether `client` has signed a key record with a certificate that is now revoked.
 
-    The hash is the SHA-256 of the certificate's public key. Return None unless `client` itself has
-    signed the key record with a certificate that is on the CRL.
+    If so, return the SHA-256 of that certificate's public key, and the record's version. Otherwise
+    return None.
     """
     try:
         signed = keyrecord.parse(record)
         try:
             verifier.check_signer(signed.chain, now_ms, now_ms)
         except SenderCertificateNotValid:
-            # A certificate stays revoked after it has expired, so check it again as of its last
-            # valid moment.
+            # The certificate is not valid now, but we need to know whether it is also revoked. So
+            # check it again as of its last valid moment.
             expiry = names.load(signed.chain[0]).not_valid_after_utc
             verifier.check_signer(signed.chain, dates.to_ms(expiry), now_ms)
     except SenderRevoked:

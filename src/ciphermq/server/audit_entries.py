@@ -45,8 +45,8 @@ _READS: Final[Mapping[FrameType, str]] = {
 }
 """The audit event for each request that only reads. These are recorded for administrators only.
 
-A program may send such requests every second, so beyond a rate limit they are only counted, as
-they are for any client.
+A program may send such requests every second. So they are subject to the same rate limit as an
+ordinary client's audit entries, and beyond that limit they are only counted.
 """
 
 

@@ -160,11 +160,11 @@ class MonitoredClient(NamedTuple):
 
 
 def first_expiry_ms(clients: list[MonitoredClient], now_ms: int) -> int | None:
-    """Return the earliest expiry among `clients`, for the Prometheus alert rules.
+    """Return the earliest expiry of the clients' certificates, for the Prometheus alert rules.
 
-    The alert fires `_ALERT_MS` before this expiry. A certificate that is valid for just a few days
-    would keep it firing all the time. So a certificate that expires within that time counts only
-    once it needs renewing.
+    The alert fires `_ALERT_MS` before this expiry, so a certificate that is valid for just a few
+    days would keep it firing all the time. To avoid that, a certificate that expires within
+    `_ALERT_MS` is left out until it is due for a warning.
     """
     ends = (
         end_ms

@@ -73,7 +73,7 @@ class ClientFailover:
         return ceiling * chance.jitter.uniform(0.5, 1.0)
 
     async def watch_queues(self) -> None:
-        """End all sessions at the start of each outage, until cancelled."""
+        """End all sessions whenever this server loses access to its queues. Run until cancelled."""
         while True:
             await asyncio.sleep(_OUTAGE_INTERVAL)
             outage = self._health.outage()

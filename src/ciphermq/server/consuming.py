@@ -161,7 +161,7 @@ class ConsumerHandler:
             self._early[consumer].append(frame)
 
     def resume(self) -> None:
-        """Resume delivering, because the connection's buffer has drained or acks have come."""
+        """Resume deliveries, because the client has caught up with reading or with acking."""
         if not (self.stopping or self._ended):
             self._context.engine.resume(self)
             if self._context.transient.memory:

@@ -55,7 +55,10 @@ class ProtocolExtension(Protocol):
         """Serve a client that has completed its TLS handshake."""
 
     def header(self, context: ServerContext, client: str, message: Sealed) -> Header:
-        """Return the header for a message in a ``cmq/2`` PUBLISH, or raise `BadRequest`."""
+        """Build a batch header for this protocol's message, which a ``cmq/2`` client has sent.
+
+        Raises `BadRequest` if the message is malformed.
+        """
 
     def note_stored(
         self,

@@ -85,8 +85,8 @@ def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
 def write_set_aside(cache: Path, copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
     """Store the CRLs that are kept but not in use, such as CRLs that are dated in the future.
 
-    They are listed in the `set_aside` of the `crls` in use, and their revocations apply too. Raises
-    `IdentityError`.
+    `crls` are the CRLs in use, and each lists its CA's unused CRLs in its attribute `set_aside`.
+    The revocations in unused CRLs apply too. Raises `IdentityError`.
     """
     if aside := [each for crl in crls for each in crl.set_aside]:
         write_copy([postdated_path(path) for path in copies], aside)
@@ -114,8 +114,8 @@ def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> Non
     use_cached_crls(verifier, cache, copy_paths(settings, config))
     if verifier.revocation_lists is not before:
         crl_file.write(target, verifier.revocation_lists)
-    # Earlier releases refuse a backup that contains the file of CRLs that are kept but not in use.
-    # So we write that file only if such a CRL revokes further certificates.
+    # CRLs that are kept but not in use go into a separate file, and earlier releases refuse a
+    # backup that contains that file. So write it only if such a CRL revokes further certificates.
     if aside := [
         each
         for crl in verifier.revocation_lists

@@ -75,7 +75,8 @@ class CrlIntake:
     async def _adopt(self, client: str, crl: RevocationList) -> bool:
         if not await self._tls.adopt([crl], client=client, store=self._store):
             return False
-        # The CRL says that certificates renew themselves, so CRLs normally come from clients.
+        # If the CA renews certificates automatically (`grace_days` is set), it is normal for a new
+        # CRL to come from a client. Otherwise the broker's CRL file is outdated, so warn.
         if crl.grace_days is not None:
             _log.info("a newer CRL is in use", client=client, number=crl.number)
         else:

@@ -68,7 +68,8 @@ _CRL_NOTICE: Final = "crl "
 _RETRY: Final = 1.0
 """Seconds between attempts to read a key record that another server has changed."""
 _COMPARE_INTERVAL: Final = 5.0
-"""Seconds between comparisons of the groups in memory with the catalog's."""
+"""Seconds between two checks that the groups of clients in memory are the same as in the catalog.
+"""
 
 _log = get_logger("server")
 
@@ -184,8 +185,9 @@ class KeyDirectory:
     def _supersedes(self, record: bytes, stored: bytes, now_ms: int) -> bool:
         """Whether `record` may replace `stored`, although the catalog refused its version.
 
-        It may if `stored` has a lower version inside, or is no longer valid and was signed by
-        another key.
+        The catalog's version of a record can be higher than the version inside the signed record.
+        So `record` may replace `stored` if the version inside `record` is higher than the one
+        inside `stored`. It also may if `stored` is no longer valid and was signed by another key.
         """
         new, old = keyrecord.parse(record), keyrecord.parse(stored)
         if new.record.version > old.record.version:
@@ -199,7 +201,7 @@ class KeyDirectory:
         return False
 
     async def registered(self, client: str) -> bool:
-        """Whether a client or group of that name was ever registered, so others may seal to it."""
+        """Whether a client or a group of clients has ever registered a key under this name."""
         return await self._record(client) is not None
 
     async def get(self, client: str) -> bytes:
@@ -286,16 +288,20 @@ class KeyDirectory:
                 await asyncio.sleep(_RETRY)
 
     async def _compare_groups(self) -> None:
-        """Find changed groups whose notices were lost, or sent while this server was starting."""
+        """Regularly look in the catalog for groups of clients whose key records have changed.
+
+        Other servers send a notice of each change, but a notice can be lost, or be sent while this
+        server is starting.
+        """
         before: dict[str, int] = {}
         while not _is_cancelled():
             with suppress(CatalogError):  # the catalog itself logs an outage
                 stored = await self._catalog.group_versions()
                 for group in stored.keys() | self._groups.keys():
                     known = self._groups.get(group)
-                    # A deleted group keeps its row in the catalog, but is not in memory. So for
-                    # such a group, compare with the version from the previous comparison. Otherwise
-                    # its row would be read again each time.
+                    # A deleted group of clients still has a row in the catalog, but is not in
+                    # `_groups`. For such a group, use the version that the previous round saw.
+                    # Otherwise the group would look changed in every round.
                     if stored.get(group) != (known.version if known else before.get(group)):
                         self._unread.add(group)
                 before = stored
@@ -362,7 +368,7 @@ class KeyDirectory:
         return self._unread.is_unreadable(queue) and group_owner(queue) is not None
 
     def has_group(self, name: str) -> bool:
-        """Whether there is such a group, and it was not deleted."""
+        """Whether a group of clients with this name is registered and has not been deleted."""
         return name in self._groups
 
     def group_queue(self, spec: QueueSpec) -> Resource:
@@ -370,7 +376,9 @@ class KeyDirectory:
         registered = self._groups.get(spec.name)
         members = registered.members if registered is not None else frozenset[str]()
         if self.members_unknown(spec.name):
-            members &= {spec.owner}  # any other member may have been removed
+            # The group's newest record can't be read. It may have removed any of the members, so
+            # admit only the owner.
+            members &= {spec.owner}
         return Resource(ResourceKind.GROUP, spec.name, spec.owner, members)
 
     async def put_group(self, group: str, record: bytes, replaces: int, now_ms: int) -> bool:
@@ -436,7 +444,10 @@ class KeyDirectory:
         return await self._catalog.replace_key(group, version + 1, record, expected=expected)
 
     async def delete_group(self, group: str) -> None:
-        """Delete the record of a group whose queue is deleted. No error if there is none."""
+        """Delete the key record of a group of clients, because the group's queue is being deleted.
+
+        Does nothing if there is no such record.
+        """
         if group not in self._groups and not self.members_unknown(group):
             return
         async with self._registering:

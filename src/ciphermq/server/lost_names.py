@@ -107,7 +107,11 @@ class LostNames:
             )
 
     def note_loss(self, loss_id: str) -> None:
-        """Change `store_id` because queues have lost messages: `loss_id` follows a ``+`` in it."""
+        """Change `store_id`, which tells clients that queues have lost messages.
+
+        `loss_id` identifies the loss. It is appended to the id after a ``+``, in place of any
+        earlier one.
+        """
         self._suffix = f"+{loss_id}" if loss_id else ""
         self.store_id = self.store_id.partition("+")[0] + self._suffix
 
@@ -163,8 +167,8 @@ class LostNames:
             )
         if client == owner or access.is_administrator(client) or access.has_rules(client):
             return
-        # The client has a rule that allows this declaration, but that `has_rules` doesn't count,
-        # because it sets `keep_ownership`.
+        # `has_rules` ignores rules that set `keep_ownership`. Such a rule may still allow this
+        # declaration, so check for that separately.
         if access.has_rule_to_declare(client, kind, name):
             return
         if owner is not None:
@@ -197,7 +201,10 @@ class LostNames:
         self._audit.note("queue with an inbox's name deleted", **fields)
 
     def awaits_records_of(self, client: str) -> bool:
-        """Whether the client should register its key record and its groups' records again."""
+        """Whether a loss of data requires the client to register its key records again.
+
+        That covers the client's own record, and the records of the groups that it owns.
+        """
         awaited = self._recovery()
         if awaited is None:
             return False
@@ -272,16 +279,17 @@ class LostNames:
             pause = (loop.time() - began) * _PAUSE_FACTOR
             for index, (places, names) in enumerate(files):
                 try:
-                    # Write the first lists synchronously, so that they exist even if the broker
-                    # stops at once.
+                    # At the broker's start, write the lists without a thread, so that they exist
+                    # even if the broker stops at once.
                     if names is not None and starting:
                         write_names(places, names)
                     elif names is not None and names != written[index]:
                         await in_thread(write_names, places, names)
                     written[index] = names
                 except OSError as error:
-                    # Don't warn if none of the directories is writable. The broker has already
-                    # warned of that, because it keeps a copy of its marker file in the same places.
+                    # Don't warn if none of the directories is writable. The broker tries to write
+                    # another file there (the copy of its marker file), and has already warned about
+                    # that.
                     if not failed and error.errno not in (errno.EROFS, errno.EACCES, errno.ENOENT):
                         _log.warning(
                             "the list of queues and exchanges can't be written", reason=str(error)

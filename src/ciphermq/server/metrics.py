@@ -36,9 +36,7 @@ from ciphermq.version import __version__
 
 HTTP_METRIC_QUEUES: Final = 10_000  # limit
 """Maximum queues that get metrics under their own name. The limit is needed because Prometheus
-retains every series for weeks. The sums over all queues are not affected.
-
-The sums include all queues.
+retains every series for weeks. The metrics that sum over all queues still include every queue.
 """
 
 

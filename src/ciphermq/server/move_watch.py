@@ -68,7 +68,7 @@ def abandon_move(file: MoveFile, error: Exception) -> bool:
     reason = str(error) if expected else f"{type(error).__name__}: {error}"
     try:
         if (note := file.read()) is not None and note.step is MoveStep.DONE:
-            return False  # the former engine has no queues any more
+            return False  # the move is complete, so the former engine has no queues
         file.abort(reason)
     except (CipherMQError, OSError) as problem:
         # A full disk may have caused both the failed start and this error. Only log it, because

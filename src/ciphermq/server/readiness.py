@@ -58,7 +58,8 @@ def _invalid_crl(state: TlsState, authority: x509.Certificate, now_ms: int) -> s
         return None
     # A renewed CA certificate has the key of the former one, and shares its CRL.
     key = authority.public_key()
-    # If certificates renew themselves, OpenSSL ignores dates, and our own verifier's CRLs decide.
+    # If the CA renews certificates automatically, OpenSSL is told to ignore dates, and our own
+    # verifier checks them. So look at the verifier's CRLs in that case.
     renews = state.verifier.renews
     for crl in state.verifier.revocation_lists if renews else state.in_context:
         if crl.issuer.subject == authority.subject and crl.issuer.public_key() == key:

@@ -40,11 +40,15 @@ class ReplyQueues:
             self._names[source] = None
 
     def keeps(self, queue: str) -> bool:
-        """Whether this is a reply queue that the server keeps for reuse when it is handed back."""
+        """Whether `queue` is a reply queue and this server reuses reply queues.
+
+        If so, the server keeps the queue when its client has finished with it, instead of deleting
+        it.
+        """
         return self._reuses and reply_queue_owner(queue) is not None
 
     def keep(self, queue: str) -> None:
-        """Keep a reply queue that its client has handed back, for its next connection."""
+        """Keep a reply queue that its client has finished with, so that the client can reuse it."""
         self._returned.setdefault(reply_queue_owner(queue) or "", {})[queue] = None
         self.note(queue)
 

@@ -33,9 +33,10 @@ _log = get_logger("server")
 
 
 def mark_restored(directory: Path) -> None:
-    """Make the next broker that starts in `directory` treat all its groups as restored.
+    """Make the next broker in `directory` treat all groups' key records as coming from a backup.
 
-    Only the broker can list the groups, because a catalog in PostgreSQL is restored by other tools.
+    The groups can't be listed here yet, because a catalog in PostgreSQL is restored by other tools.
+    So the broker lists them when it starts.
     """
     _write(directory / RESTORED_GROUPS, None)
 
@@ -73,7 +74,10 @@ class RestoredGroups:
         self._versions: dict[str, int] = {}
 
     async def load(self, directory: Path, catalog: Catalog) -> None:
-        """Learn which groups' records are from a backup. Raises `StoreError` or `CatalogError`."""
+        """Find out which key records of client groups come from a backup.
+
+        Raises `StoreError` or `CatalogError`.
+        """
         path = directory / RESTORED_GROUPS
         if (versions := _read(path)) is None:
             versions = await catalog.group_versions()

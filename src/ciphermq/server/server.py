@@ -313,7 +313,8 @@ class Server:
             if move is not None:
                 await move.start(self._failed)
             if self._sharing is not None:
-                # Compare the CRLs again, because the engine's start can take minutes.
+                # Check again whether other servers have newer CRLs, because starting the engine may
+                # have taken minutes.
                 await self._sharing.compare()
             directory = self._settings.storage.directory
             # Clients learn of a loss of data from a change of the broker's store id. So a restore

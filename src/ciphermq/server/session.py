@@ -76,7 +76,9 @@ class Session:
         self.connection = connection
         self._context = context
         self.alerts: tuple[str, ...] = ()
-        """The names of the faults of its own that the client last reported, in an ALERTS frame."""
+        """The names of the faults that the client has last reported about itself, in an ALERTS
+        frame.
+        """
         self._software = ""
         self._since_ms = context.now_ms()
         self._read_pause = ReadPause(connection.pause_reading, connection.resume_reading)
@@ -198,9 +200,9 @@ class Session:
         client_ms = self._context.engine.clock.steady() + self._other_clock_ms
         if abs(client_ms - self._context.now_ms()) <= limits.CLOCK_SKEW * 1000:
             self._other_clock_ms = None
-            # Send the corrected time with the request, because the client may not get a new HELLO
-            # soon. It may be unable to reconnect until the CA has replaced a CRL that is dated in
-            # the future.
+            # Put the corrected time into the RECONNECT frame too. The client would normally learn
+            # it from its next HELLO, but may be unable to reconnect until the CA has replaced a CRL
+            # that is dated in the future.
             reason = "the broker's clock was corrected"
             self.connection.send(Reconnect(reason=reason, now_ms=self._context.now_ms()))
 

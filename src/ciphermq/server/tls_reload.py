@@ -270,9 +270,9 @@ class TlsReloader(Reloader):
         self._audit.note("new certificate files refused", reason=reason)
 
     async def _use_newer_crls(self) -> bool:
-        """Use newer CRLs from `crl_path` although the reload failed; return whether any is new.
+        """Take any newer CRLs from `crl_path`, even though reloading the other files has failed.
 
-        Only CRLs that the current CAs have signed count.
+        Only CRLs that the current CAs have signed count. Returns whether anything has changed.
         """
         verifier = self.current.verifier
         found = await asyncio.to_thread(self._crls_in_file, verifier)
@@ -318,9 +318,10 @@ class TlsReloader(Reloader):
         """Return the new state, and a verifier with only the CRLs of `crl_path`."""
         new = load(self._files, tls_1_2=self._tls_1_2, renewed=self._renewed)
         of_files, now_ms = new.verifier, self._now_ms()
-        # A server with a CRL cache may use newer CRLs than those in `crl_path`, which may even have
-        # expired. That must not block a new certificate, so such a server checks the dates only
-        # below, after merging in the CRLs in use.
+        # A server with a CRL cache may be using newer CRLs than those in the file `crl_path`, so
+        # the file's CRLs may have expired without harm. That must not stop a new certificate from
+        # being loaded. So such a server checks the dates only further below, after it has merged in
+        # the CRLs in use.
         if self._cache is None:
             new.check_dates(self._files.cert_path, now_ms)
         new = new._replace(verifier=of_files.copy())
@@ -359,7 +360,11 @@ def _in_effect(verifier: ChainVerifier) -> list[tuple[bytes, frozenset[int]]]:
 
 
 def _waiting(crls: Iterable[RevocationList], verifier: ChainVerifier) -> list[RevocationList]:
-    """Return the `crls` that `verifier` has merged but doesn't use because of their dates."""
+    """Return those `crls` that `verifier` doesn't use although their numbers are high enough.
+
+    The verifier passes over such a CRL because of its dates, for example if it is dated in the
+    future.
+    """
     return [
         crl
         for crl in crls

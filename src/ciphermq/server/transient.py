@@ -230,7 +230,7 @@ class TransientQueues:
             self.resume(name)
 
     def resume(self, name: str) -> None:
-        """Deliver what waits in a queue, and drop what can't be delivered any more."""
+        """Deliver a queue's waiting transient batches, and drop those that are undeliverable."""
         queue = self._queues.get(name)
         if queue is None:
             return

@@ -143,15 +143,17 @@ class PayloadState(IntEnum):
     """A large payload's state. The numbers are stored, and appear in this module's SQL."""
 
     OPEN = 0
-    """The sender is still adding chunks, or is publishing the manifest."""
+    """The sender is still adding chunks, or is publishing the payload's final message (the
+    manifest).
+    """
     MOVING = 1
-    """The payload is being moved from a server's journal to the cluster, and the journal still has
-    its manifest or some of its chunks.
+    """The payload is being moved from a server's journal to the cluster. The journal still has some
+    of its chunks, or the message that refers to them (the manifest).
     """
     PUBLISHED = 2
-    """RabbitMQ has confirmed the manifest."""
+    """RabbitMQ has confirmed the manifest, the message that refers to the payload's chunks."""
     ENDED = 3
-    """No queue holds the manifest any more."""
+    """No queue holds the payload's message any more, so the chunks can be deleted."""
     DELETED = 4
     """The payload was deleted or abandoned. Its chunks and its row have yet to be removed."""
 
@@ -164,7 +166,7 @@ class SharedPayload(NamedTuple):
     chunks: int
     size: int
     """The total size of the sealed chunks in bytes. It becomes 0 when the chunks are deleted
-    because no queue holds the manifest any more.
+    because no queue holds the payload's message any more.
     """
 
 
@@ -259,11 +261,11 @@ class PostgresPayloads:
     # --- manifests ----------------------------------------------------------------------------
 
     async def waiting_bytes(self, queue: str, excluding: str = "") -> int:
-        """Return the total size of the payloads whose manifests are in `queue`."""
+        """Return the total size of the large payloads whose messages are in `queue`."""
         return int(await self._pool.ask(lambda each: each.fetchval(_WAITING, queue, excluding)))
 
     async def has_manifest(self, queue: str) -> bool:
-        """Return whether `queue` holds the manifest of any payload."""
+        """Return whether `queue` holds a manifest, the message that stands for a large payload."""
         return bool(await self._pool.ask(lambda each: each.fetchval(_HAS_MANIFEST, queue)))
 
     async def place_manifest(
@@ -279,10 +281,10 @@ class PostgresPayloads:
             async with connection.transaction():
                 found = _payload(await connection.fetchrow(_LOCK, name))
                 if found is not None and found.state == PayloadState.OPEN:
-                    # An earlier attempt to publish the manifest may have recorded other queues,
-                    # because the exchange's bindings can change. Drop those records. If that
-                    # attempt's manifest became a dead letter, its record has a `placed_ms` and is
-                    # kept.
+                    # An earlier attempt to publish the payload's message may have recorded other
+                    # queues, because the exchange's bindings can change. Delete those rows. If the
+                    # earlier message has since become a dead letter, the row for the dead-letter
+                    # queue is kept, because it has a `placed_ms`.
                     await connection.execute(_FORGET_PLACES, name)
                     await connection.execute(_PLACE, name, queues, 0)
                     await connection.execute(_SET_STATE, name, 0, 0, now_ms)
@@ -297,7 +299,10 @@ class PostgresPayloads:
     async def manifest_confirmed(
         self, name: str, now_ms: int, before: PayloadState = PayloadState.OPEN
     ) -> None:
-        """Mark a payload as `PUBLISHED`, now that RabbitMQ has confirmed its manifest."""
+        """Mark a payload as `PUBLISHED`, now that RabbitMQ has confirmed its message (manifest).
+
+        The payload is marked only if its state is still `before`.
+        """
 
         async def confirm(connection: Any) -> None:
             async with connection.transaction():
@@ -356,10 +361,11 @@ class PostgresPayloads:
         await self._pool.ask(lambda each: each.execute(_SET_STATE, name, published, moving, now_ms))
 
     async def place_moved(self, name: str, queue: str, placed_ms: int) -> None:
-        """Record that a manifest from a server's journal has been moved into `queue`.
+        """Record that a payload's message has moved from a server's journal into `queue`.
 
-        The manifest may have been in this queue before, and been moved from there to the journal.
-        Its record then exists and is marked as settled, so the mark is cleared.
+        The message may have been in this queue before, and have moved from there to the journal.
+        The table then has a row which says that the message has left the queue, and that row is
+        reset.
         """
         await self._pool.ask(lambda each: each.execute(_PLACE_AGAIN, name, queue, placed_ms))
 
@@ -376,7 +382,8 @@ class PostgresPayloads:
     async def abandon(self, before_ms: int) -> list[SharedPayload]:
         """Delete the payloads to which their senders have added nothing since `before_ms`.
 
-        A payload is kept if its manifest may be in a queue, even though the sender got no confirm.
+        A payload is kept if its final message (the manifest) may be in a queue, even though the
+        sender got no confirm for that message.
         """
         rows = await self._pool.ask(lambda each: each.fetch(_ABANDON, before_ms))
         return [SharedPayload(*row) for row in rows]

@@ -117,7 +117,7 @@ class Traffic:
         return self.longest_pause_after(0)
 
     def longest_pause_after(self, count: int) -> float:
-        """Return the longest pause after the first `count` messages."""
+        """Return the longest time between two arrivals, ignoring the first `count` messages."""
         times = pairwise(list(self.received.values())[count:])
         return max((later - earlier for earlier, later in times), default=0.0)
 

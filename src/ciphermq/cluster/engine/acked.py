@@ -1,4 +1,4 @@
-"""Remembers the batches last acked on a channel, to restore their order if it is lost."""
+"""Remembers a channel's last acked batches, to order later batches if the channel is lost."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ class HeldAges:
         self._others: dict[str, tuple[float, dict[str, int]]] = {}
 
     def oldest_ms(self, name: str) -> int:
-        """Return the time of the oldest message that any server holds of a queue, or 0 if none."""
+        """Return since when a queue's oldest unsettled message at any server has waited, or 0."""
         others = (times.get(name, 0) for _, times in self._others.values())
         return earliest([self._oldest_here_ms(name), *others])
 

@@ -86,8 +86,8 @@ class Backlog:
         self._now_ms = time_of_day
         self._queues: dict[str, _Waiting] = {}
         self._listed_ms = 0
-        """When `listed` was last called. A queue that was not in its list was created later, so the
-        queue's batches can't be older than this.
+        """When `listed` last got the names of all queues. A queue that was not among them was
+        created later, so its batches can't be older than this.
         """
         self._must_request = True
 
@@ -155,8 +155,8 @@ class Backlog:
 
     def on_notice(self, notice: str) -> None:
         """Handle another server's notice about backlogs, and ignore all other notices."""
-        # This notice means that others may have been lost, for example during a reconnect. So ask
-        # the other servers for their backlogs again.
+        # `EVERYTHING` means that this server may have missed notices, for example during a
+        # reconnect. So ask the other servers for their backlogs again.
         if notice == EVERYTHING:
             self._must_request = True
         elif notice == _REQUEST:

@@ -203,9 +203,9 @@ class Declarations:
 
     async def queue(self, spec: QueueSpec) -> None:
         """Declare a queue."""
-        # Ask RabbitMQ to requeue a lost node's deliveries at once, except in the servers' internal
-        # queues. Those need no order, and older servers declare them without this argument at each
-        # start.
+        # Add the argument that makes RabbitMQ requeue a lost node's deliveries at once, which helps
+        # to keep their order. Leave it out for the servers' internal queues: their order doesn't
+        # matter, and older servers declare them without this argument at each start.
         prompt = {} if spec.name.startswith(RESERVED) else {_PROMPT_RETURN: 0}
         try:
             await self._declare(spec.name, arguments(spec) | prompt)

@@ -620,7 +620,8 @@ class RabbitEngine:
         return self._uploads.publish(publish)
 
     def _on_published(self, header: Header) -> None:
-        # `Dispatch` sets the timer after which the batch is dropped from the deduplication index.
+        # The batch must later be dropped from the deduplication index. Wake `Dispatch`, so that it
+        # sets the timer for that.
         self._dispatch.wake()
         self._store.emit("published", header.batch_id, header.count)
 
@@ -827,13 +828,18 @@ class RabbitEngine:
         self._store.events.append(callback)
 
     def tell_servers(self, group: str) -> None:
-        """Tell the other servers that a group has changed."""
+        """Tell the other servers that a key record or a CRL has changed.
+
+        `group` is the name of a group of clients whose key record has changed, or another notice of
+        the `KeyDirectory`. See `Engine.tell_servers`.
+        """
         self._notices.send(GROUP + group)
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` with the name of each group that changes.
+        """Call `callback` with each text that a server passes to `tell_servers`.
 
-        It gets "" if any group may have changed unnoticed.
+        The callback gets "" if such texts may have been lost, so that any key record may have
+        changed.
         """
         self._on_group_change.append(callback)
 

@@ -43,9 +43,11 @@ class DeletionOutcome(StrEnum):
     """What has happened to the batches that RabbitMQ confirmed during a queue's deletion."""
 
     KEPT = "kept"
-    """The queue was not deleted, and holds all of these batches."""
+    """The queue was not deleted, so it holds all batches that RabbitMQ confirmed meanwhile."""
     DELETED = "deleted"
-    """The queue was deleted, and none of these batches had reached it."""
+    """The queue was deleted, and none of the batches that RabbitMQ confirmed meanwhile had reached
+    it.
+    """
     UNKNOWN = "unknown"
 
 

@@ -249,9 +249,10 @@ class ClientIngress:
         except Refused as error:
             if isinstance(error, _RETRYABLE):
                 self._refuse_later_batches(key, dict.fromkeys(names, str(error)))
-            # Each batch names the previous batch on its route, so that readers can restore the
-            # order. The client will resend this refused batch, perhaps after some earlier ones.
-            # Those must name the last confirmed batch as their predecessor, not this one.
+            # Each batch carries the id of the previous batch on its route, so that readers can
+            # restore the order. The client will resend this refused batch, and perhaps some earlier
+            # ones first. So the next batch must point to the last confirmed batch, and not to this
+            # refused one.
             if route in self._last:
                 earlier, confirmed = self._last_confirmed.get(route, (0, ""))
                 self._last[route] = confirmed if earlier < number else ""
@@ -293,9 +294,9 @@ class ClientIngress:
 
 
 def _route_of(header: Header) -> str:
-    """Return a name that stands for a batch's queues while they are still unknown.
+    """Return a placeholder for a batch's queue names, for use until they have been looked up.
 
-    No real queue can have this name.
+    No real queue can have the placeholder as its name.
     """
     return f"{header.exchange}\0{header.routing_key}"
 

@@ -62,12 +62,12 @@ class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
     placed_ms: int = 0
     """When the batch entered its queue, or 0 if that was when it was published."""
     tries: dict[int, bytes] = {}
-    """The messages that have failed, by their number of failed delivery attempts. Each value is a
-    bitmap.
+    """Maps a number of failed delivery attempts to the bitmap of the messages that have had that
+    many.
     """
     losses: dict[int, bytes] = {}
-    """The messages that a consumer held when it crashed, by their number of such crashes. Each
-    value is a bitmap.
+    """Maps a number of consumer crashes to the bitmap of the messages that were unacked during that
+    many crashes.
     """
     dead: DeadInfo | None = None
     due_ms: int = 0

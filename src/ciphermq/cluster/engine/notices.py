@@ -39,7 +39,9 @@ QUEUE: Final = "queue "
 """The prefix of the notice that a queue was declared, updated or deleted. The queue's name follows.
 """
 GROUP: Final = "group "
-"""The prefix of the notice that a group has changed. The group's name follows."""
+"""The prefix of the notice that a key record or a CRL has changed. The text that was passed to
+`Engine.tell_servers` follows, such as the name of a group of clients.
+"""
 RESEND: Final = "resend "
 """The prefix of the notice that asks whichever server holds a 1.x message to redeliver it. The
 client's name and the message's id follow."""

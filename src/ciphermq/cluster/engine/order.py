@@ -130,8 +130,8 @@ class ArrivalOrder(Generic[T]):
         self._held: dict[str, list[_Held[T]]] = {}
         """The held-back batches, by the id of the batch that each waits for."""
         self._older_arrived_at: dict[str, float] = {}
-        """For each sender that has held-back batches, the last time at which an older batch of that
-        sender arrived.
+        """For each sender that has held-back batches, when one of its older batches last arrived.
+        Such an arrival restarts the wait for the held-back batches, see `since`.
         """
         self.watched = False
         """Whether a timer is running that releases the held-back batches if they wait too long."""
@@ -148,10 +148,10 @@ class ArrivalOrder(Generic[T]):
 
     @property
     def since(self) -> float:
-        """The earliest time since which a held-back batch has waited without progress.
+        """The time at which the longest wait of any held-back batch began.
 
-        The arrival of an older batch from the same sender counts as progress, because RabbitMQ may
-        have queued hundreds of older batches behind the held one.
+        A batch's wait starts again whenever an older batch of the same sender arrives, because
+        RabbitMQ may have queued hundreds of older batches behind the held one.
         """
         return min(
             max(each.since, self._older_arrived_at.get(each.sender, 0)) for each in self._all()

@@ -195,8 +195,8 @@ async def read_hazards(
     except ClusterError:  # a slow or failed listing must not hide the hazards already found
         known = {each.identity: each.in_force for each in before}
         return [each._replace(in_force=known.get(each.identity, ())) for each in found]
-    # Leave out RabbitMQ's built-in exchanges. The servers use none of them that a policy can
-    # affect.
+    # Leave out RabbitMQ's built-in exchanges, because a policy can't affect the ones that the
+    # servers use.
     exchanges = [each for each in exchanges if each.name and not each.name.startswith("amq.")]
     return [_with_expired(locate(each, queues, exchanges), before, queues) for each in found]
 

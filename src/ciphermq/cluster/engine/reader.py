@@ -154,13 +154,15 @@ class QueueReader:
         """
         self._acked = AckedBatches(2 * _MAX_PREFETCH)
         self._before: dict[str, str] = {}
-        """The batches that clients most recently got through the lost channel, as a map from batch
-        id to sender. The next channel's reordering starts from them.
+        """The batches that the client most recently got before the last channel was lost, as a map
+        from batch id to sender. When we restore the order of batches on the next channel, these
+        batches count as having arrived already.
         """
         self._acks: set[int] = set()
         self._taken = self._taken_before = self._latest = 0
-        """The number of deliveries so far, the number before the current channel, and the highest
-        delivery tag on the current channel."""
+        """`_taken` counts all deliveries so far, and `_taken_before` those on earlier channels.
+        `_latest` is the highest delivery tag on the current channel.
+        """
         self._tasks: set[asyncio.Task[Any]] = set()
         self._adjusting = self._leaving = False
         self._largest = 1
@@ -290,9 +292,9 @@ class QueueReader:
         if self.order is not None:
             before |= self.order.known
             unread.update(self.order.held())
-        # When a node is lost, RabbitMQ requeues the messages of its consumers, except of consumers
-        # that had been cancelled. Collect the messages of our cancelled consumers, because RabbitMQ
-        # may never redeliver them.
+        # When a node is lost, RabbitMQ requeues the unacked messages of its active consumers, but
+        # may never redeliver those of consumers that had been cancelled. So collect the unacked
+        # messages of our cancelled consumers.
         forgotten = [
             message
             for _, message in sorted(self._unsettled.items())
@@ -370,8 +372,8 @@ class QueueReader:
         credit = sum(max(each.most_credit, each.credit + len(each.held)) for each in consumers)
         waiting = len(self.queue.parked) + (0 if self.order is None else len(self.order))
         if consumers.only_foreign:
-            # All consumers are 1.x clients. A redelivery costs such a client no credit. They also
-            # can't take sealed batches, so those batches occupy prefetch and count as waiting.
+            # All consumers are 1.x clients, for which a redelivery costs no credit. They can't take
+            # sealed batches, so count any prefetched sealed batches as undeliverable (`waiting`).
             credit = sum(consumer.credit + len(consumer.held) for consumer in consumers)
             waiting += self.queue.messages - self.queue.foreign_messages
             credit, most = 1 << credit.bit_length(), 4 * V1_WINDOW
@@ -480,8 +482,8 @@ class QueueReader:
                 if message.delivery_tag is not None:
                     self._take(message)
                 elif self._consumers:
-                    # The queue is empty, but batches may be in transit to our consumers. Make
-                    # another round trip, because they arrive before its answer.
+                    # The queue is empty, but batches may still be on their way to our consumers.
+                    # Send a harmless request, because those batches arrive before its answer does.
                     await channel.basic_qos(prefetch_count=self._prefetch)
             except FAILURES as error:
                 raise Unavailable(f"queue {self.name!r} can't be read: {error}") from error
@@ -538,7 +540,9 @@ class QueueReader:
                 return True
             found = await before.queue_declare(self.name, passive=True)
             if before is not self._channel or not self.is_silent():
-                return True  # a message has arrived meanwhile, and a client may hold it
+                # A message has arrived meanwhile, and a client may be handling it. So leave the
+                # channel open.
+                return True
             self._others = max(0, (found.consumer_count or 0) - len(self._consumers))
             self._channel, self._consumers, self._prefetch = None, [], 0
             await close_channel(before)

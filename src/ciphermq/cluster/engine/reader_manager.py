@@ -102,7 +102,9 @@ class ReaderManager:
             try:
                 await reader.open()
             except NotFound as error:
-                if repaired:  # the reader's node doesn't know the new queue yet
+                # If we have just declared the queue again, the reader's RabbitMQ node doesn't know
+                # of it yet.
+                if repaired:
                     raise Unavailable(f"queue {name!r} can't be read yet; try again") from error
                 repaired = await self._repair.queue(name)
             except Unavailable:

@@ -194,7 +194,8 @@ class TopologyRepair:
             await self._declarations.bind(*bindings)
             return
         for binding in bindings:
-            # If the queue or exchange is missing too, skip the binding. Their own repair adds it.
+            # Skip a binding whose queue or exchange is missing too. The binding is added when that
+            # queue or exchange is repaired.
             with suppress(NotFound):
                 await self._declarations.bind(binding)
 
@@ -223,7 +224,9 @@ class TopologyRepair:
             self._wake.clear()
             if missing := self._missing:
                 self._missing = set()
-                with suppress(Refused):  # the next count of all queues reports them again
+                # If the repair fails, the next periodic count of all queues finds the same queues
+                # missing again.
+                with suppress(Refused):
                     await self._queues(missing)
             if (began := loop.time()) >= self._check_at:
                 self._check_at = began + _CHECK_INTERVAL

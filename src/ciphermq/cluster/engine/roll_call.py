@@ -98,9 +98,10 @@ class RollCall:
                     answer = await asyncio.wait_for(arrived.get(), _RECOUNT_INTERVAL)
                     answers[answer.server] = answer
                 if self.server in answers and arrived.empty():
-                    # All servers have answered if their consumers add up to RabbitMQ's count. A
-                    # count of 0 proves nothing, because RabbitMQ also reports 0 if the queue's
-                    # leader is slow.
+                    # Every server consumes the queue `EXPIRED`, and each answer says with how many
+                    # consumers. So all servers have answered if these numbers add up to RabbitMQ's
+                    # count. A count of 0 proves nothing, because RabbitMQ also reports 0 if the
+                    # queue's leader is slow.
                     _, counted = await self._declarations.counts(EXPIRED)
                     complete = 0 < counted <= sum(each.consumers for each in answers.values())
         finally:
@@ -122,9 +123,10 @@ class RollCall:
     async def _answer(self, question: RollQuestion) -> None:
         with suppress(Refused, TimeoutError):
             async with asyncio.timeout(_ANSWER_TIMEOUT):
-                # The asker counts the consumers of the queue `EXPIRED` to know when all servers
-                # have answered. A server that has just started or reconnected may not consume that
-                # queue yet. So wait until it does, and the answer includes its consumer.
+                # The asking server counts the consumers of the queue `EXPIRED` to know when all
+                # servers have answered. If this server has just started or reconnected, it may not
+                # consume that queue yet. Wait until it does, so that our answer includes our
+                # consumer.
                 while not self._consumers_here(EXPIRED):  # noqa: ASYNC110  (there is no event)
                     await asyncio.sleep(_RECOUNT_INTERVAL)
             values = await self.subjects[question.subject](question)

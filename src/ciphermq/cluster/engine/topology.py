@@ -100,7 +100,7 @@ class ClusterTopology:
         because the broker creates dead-letter queues itself."""
 
     def queues(self) -> list[Queue]:
-        """Return the declared queues and the dead-letter queues, without the readers' own."""
+        """Return the declared queues and dead-letter queues, but no reader's internal queue."""
         queues = self._broker.state.queues
         return [queue for key, queue in queues.items() if not key.startswith(READER)]
 
@@ -256,9 +256,9 @@ class ClusterTopology:
         try:
             await self._declarations.queue(spec)
         except PreconditionFailed:
-            # RabbitMQ has the queue with other arguments. Ignore that for a queue that has been
-            # updated. If it was moved here from a journal, its arguments in RabbitMQ may rightly
-            # differ.
+            # The queue exists in RabbitMQ with other arguments. That is normally an error. But a
+            # queue whose settings were updated and which was then moved here from a journal may
+            # rightly differ, so accept the difference for any updated queue.
             if spec.declared is None:
                 raise
         async with self._changing:
@@ -281,7 +281,10 @@ class ClusterTopology:
         """
         try:
             await self._add(queue.spec)
-        except (PreconditionFailed, ResourceLimit) as error:  # the dead letters must wait
+        except (
+            PreconditionFailed,
+            ResourceLimit,
+        ) as error:  # the caller retries, so no dead letter is lost
             raise Unavailable(str(error)) from error
 
     async def delete_queue(

@@ -17,8 +17,9 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.queues import Queue
 
 _MEAN_WINDOW: Final = 1024
-"""The window of the moving average from which the size of a queue's waiting batches is estimated,
-in batches. The window is shorter if fewer batches wait.
+"""RabbitMQ doesn't report the size of a queue's waiting batches, so we estimate it from a moving
+average of the sizes of published batches. The average covers about as many batches as are waiting,
+but at most this many.
 """
 
 

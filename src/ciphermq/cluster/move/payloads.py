@@ -63,10 +63,10 @@ class PayloadsToCluster:
                 await self._complete(each.name)
         for name in here:
             if self._source.has_manifest(name):
-                # The payload may still be in PostgreSQL, if a move to the journal was reversed
-                # halfway. RabbitMQ's queues may then still have copies of its manifest. Acking the
-                # last of those must not delete the chunks before the journal's copies have moved
-                # too.
+                # If a move to the journal was reversed halfway, the payload may still be in
+                # PostgreSQL, and RabbitMQ may still have copies of its message. Acking the last of
+                # those copies would delete the chunks, which the copies in the journal still need.
+                # So protect the chunks until the journal's copies have moved too.
                 await available(self._target.hold(name, self._clock()))
             await available(self._target.declare(name, self._clock(), PayloadState.MOVING))
 
@@ -84,7 +84,7 @@ class PayloadsToCluster:
             await available(self._target.place_moved(name, entry.queue.spec.name, placed_ms))
 
     async def after(self, name: str) -> None:
-        """Remove a payload from the journal if all its manifests have moved."""
+        """Remove a large payload from the journal if all messages that refer to it have moved."""
         if not self._source.has_manifest(name):
             await self._complete(name)
             self._source.remove_payload(name)
@@ -194,14 +194,16 @@ class PayloadsToJournal:
                 self._target.incoming.release_payload(name)
 
     async def end(self) -> None:
-        """Delete the chunks in PostgreSQL, except where RabbitMQ may still have the manifest."""
+        """Delete the chunks in PostgreSQL, unless RabbitMQ may still hold their message."""
         for each in await available(self._source.live()):
-            if each.state == PayloadState.MOVING:  # a move to the cluster was reversed
+            # A payload is still `MOVING` if a move to the cluster was reversed halfway. Clear that
+            # state, which protects its chunks from deletion.
+            if each.state == PayloadState.MOVING:
                 await available(
                     self._source.manifest_confirmed(each.name, self._clock(), PayloadState.MOVING)
                 )
-        # Delete only chunks. Keep the rows of the payloads that no queue holds any more, so that a
-        # late copy of a manifest is recognised as a duplicate.
+        # Delete only the chunks, and keep the rows of the payloads that no queue holds any more. If
+        # a copy of such a payload's message arrives late, the row shows that it is a duplicate.
         await available(self._source.clean(self._clock(), 0))
 
     async def _declare(self, name: str) -> None:

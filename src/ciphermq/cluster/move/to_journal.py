@@ -273,7 +273,11 @@ class MoveToJournal:
         return count
 
     def _subtract_moved(self, name: str, found: list[DeliveredMessage]) -> None:
-        """Subtract moved messages from the count of the queue in which they were first counted."""
+        """Subtract moved messages from the numbers of batches that are still in RabbitMQ.
+
+        A message may have expired into an internal queue after the queues were counted. It is then
+        subtracted from the count of the queue in which it expired.
+        """
         for message in found:
             counted = name
             if name in _EMPTIED_LAST and not self._batches[name]:

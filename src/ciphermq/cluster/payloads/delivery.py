@@ -69,8 +69,9 @@ class PayloadDelivery:
         if found is None or found.state == PayloadState.DELETED:
             raise rules.no_payload()
         if found.state == PayloadState.ENDED:
-            # The manifest was acknowledged before. RabbitMQ has redelivered it because a server or
-            # a connection was lost, so acknowledge it again.
+            # The payload's chunks are gone, because its message was already acknowledged. RabbitMQ
+            # has redelivered the message after a server or a connection was lost, so acknowledge it
+            # again.
             with suppress(Refused):
                 self._broker.ack(owner, tag, None, self._clock.steady())
             raise Unavailable("the message was acknowledged before, and does not come again")
@@ -95,15 +96,18 @@ class PayloadDelivery:
         return True
 
     def _settled(self, batch: StoredBatch, origin: Origin) -> None:
-        """Record in PostgreSQL that a settled manifest has left its queue, and then ack it.
+        """Ack a large payload's message to RabbitMQ, after this server has finished with it.
 
-        An ordinary message whose id only looks like a manifest's takes this path too.
+        That message (the manifest) is all that goes through the queues. PostgreSQL tracks which
+        queues hold it, so first record there that it has left this queue. Manifests are recognised
+        by their ids, and a few ordinary messages have such an id too. For those, the request to
+        PostgreSQL changes nothing.
         """
         channel = origin.reader.channel
 
         async def settle() -> None:
-            # `Unavailable` gets here only if the server is stopping. Then don't ack, and RabbitMQ
-            # will redeliver the manifest.
+            # `_leave` retries the database write, and raises `Unavailable` only if the server is
+            # stopping. In that case don't ack, so that RabbitMQ redelivers the message.
             with suppress(Unavailable):
                 await self._leave(_name(batch), (origin.queue, origin.state.placed_ms))
                 if origin.reader.channel is channel:
@@ -124,18 +128,22 @@ class PayloadDelivery:
             return
         before = (origin.queue, origin.state.placed_ms)
         if place == before:
-            # The copy went back to the same queue, so the record in PostgreSQL is still right. Only
-            # ack the original. Settling it in the usual way would record that the manifest has left
-            # the queue.
+            # The copy went back to the same queue, so PostgreSQL's list of the queues that hold
+            # this message is still right. Ack the original directly, because `_settled` would
+            # record that the message has left the queue.
             self._delivered.disown(batch.seq)
             origin.reader.ack(origin.tag)
         else:
-            # Only record the new queue. Copies for other queues may still be pending, so the old
-            # queue's record is settled later, when all copies are published.
+            # Record only that the message is in the new queue. Copies for further queues may not be
+            # published yet, so we record that it has left the old queue only after all copies are
+            # published.
             await self._note(lambda: self._store.place(_name(batch), [place]))
 
     async def redriven(self, state: BatchState, before: str, queue: str, at_ms: int) -> None:
-        """If a dead letter may be a manifest, record that it moved from `before` to `queue`."""
+        """Record that a large payload's message was redriven from the queue `before` to `queue`.
+
+        Does nothing if the dead letter's id shows that it has no large payload.
+        """
         batch = int(state.id, 16)
         if state.messages == 1 and naming.may_be_manifest(batch):
             name = naming.queue_of(state.sender, naming.payload_of_manifest(batch))

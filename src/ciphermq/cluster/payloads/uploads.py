@@ -63,8 +63,9 @@ class PayloadUploads:
         the chunks of each payload.
         """
         self._manifests: dict[str, asyncio.Task[Published]] = {}
-        """The manifests that are being published to RabbitMQ, by the name of their payload's chunk
-        queue."""
+        """The final messages (manifests) of large payloads that are being published to RabbitMQ, by
+        the payload's name.
+        """
 
     # --- queues for chunks --------------------------------------------------------------------
 
@@ -192,8 +193,8 @@ class PayloadUploads:
         if found.state != PayloadState.OPEN:
             return done(Published(duplicate=True, queues=0))
         # Publish to exactly the queues that we have just recorded in PostgreSQL, even if the
-        # bindings have changed since. The chunks are kept only for recorded queues, so a manifest
-        # in another queue could lose its payload.
+        # bindings have changed since. The payload's chunks are kept only while a recorded queue
+        # holds this message, so a receiver on any other queue could find the chunks gone.
         task = asyncio.get_running_loop().create_task(
             self._confirm(name, self._ingress.publish(publish, names))
         )
@@ -212,14 +213,15 @@ class PayloadUploads:
         """Await RabbitMQ's confirm, and record it in PostgreSQL before the sender is told."""
         try:
             published = await sending
-        # Another process of the same sender has already published a manifest for this payload. So
-        # record the payload as published, although this copy is refused.
+        # Another process of the same sender has already published the message that completes this
+        # payload (its manifest). So record the payload as published, although this copy of the
+        # message is refused.
         except ConflictingDuplicate:
             await self._note_stored(name)
             raise
         except (NotFound, QueueFull, ResourceLimit, Unroutable) as error:
-            # If the manifest may be stored after all, keep its records, because a receiver may need
-            # the chunks.
+            # Forget the queues that we have recorded for the payload, but only if its message was
+            # certainly not stored. Otherwise a receiver may get the message, and need the chunks.
             if not error.maybe_stored:
                 await available(self._store.manifest_refused(name))
             raise

@@ -56,7 +56,7 @@ class KeySeed:
         return cls(key.suite, 0, _derive(key.private_bytes(), _FIRST_LABEL + bytes([key.suite])))
 
     def advanced_to(self, day: int) -> KeySeed:
-        """Return the seed of `day`, or an equal copy of this seed if `day` is not later."""
+        """Return the seed of `day`, or a copy of this seed if `day` is not after `self.day`."""
         secret = self.secret
         for each in range(self.day + 1, day + 1):
             secret = _derive(secret, _NEXT_LABEL + each.to_bytes(4))

@@ -534,9 +534,10 @@ class Authority(CaDirectory):
         return max(now_ms + CRL_LIFETIME * 1000, covers_ms, self._issued.last_end_ms())
 
     def _check_key_not_revoked(self, name: str, public_key: _PublicKey) -> None:
-        """Raise `AuthorityError` if the key, or every certificate for it, is revoked.
+        """Raise `AuthorityError` if `public_key` counts as revoked for the client `name`.
 
-        Only the certificates of the client `name` count for the second case.
+        That is the case if `RevokedKeys.find` bars the client from using the key, or if the client
+        has certificates for the key and all of them are revoked.
         """
         serials = {
             item.certificate.serial_number

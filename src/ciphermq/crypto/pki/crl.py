@@ -86,7 +86,7 @@ class RevocationList:
 
     @property
     def parts(self) -> tuple[RevocationList, ...]:
-        """This CRL as its CA signed it, followed by the unused CRLs that are kept with it."""
+        """This CRL without any merged-in revocations, followed by the CRLs in `set_aside`."""
         return (self._alone or self, *self.set_aside)
 
     @property

@@ -77,10 +77,11 @@ class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.days * limits.DAY if enrolled else limits.CERTIFICATE_LIFETIME
 
     def recovers(self, expired_ms: int) -> bool:
-        """Return whether ``ca renew --recover`` lets a certificate with this expiry be renewed.
+        """Return whether the last ``ca renew --recover`` covers a certificate with this expiry.
 
-        That command also covers the certificates that expire within a day after it has run. The
-        reason is that a client may have been unable to connect because the broker's certificate had
-        expired. Its own certificate may then expire before the next scheduled ``ca renew``.
+        That command allows expired certificates to be renewed. It also covers certificates that
+        expire within a day after it has run. A client may have been unable to ask for a renewal
+        because the broker's certificate had expired, and its own certificate may expire before the
+        next scheduled ``ca renew``.
         """
         return expired_ms <= self.recovered_ms + dates.DAY_MS

@@ -53,7 +53,10 @@ def revoke_for_revoked_keys(
 def needing_renewal_by_hand(
     authority: CaDirectory, shown: Iterable[x509.Certificate], now_ms: int
 ) -> list[x509.Certificate]:
-    """Return the valid certificates in `shown` that the CA won't renew, for lack of a record."""
+    """Return the unexpired certificates in `shown` that the CA signed but has no record of.
+
+    The CA won't renew these automatically, so the operator must renew them by hand.
+    """
     known = authority.issued_serials() | authority.revocation_list().serials
     return [
         each
@@ -68,11 +71,11 @@ def needing_renewal_by_hand(
 def may_have_been_renewed(
     authority: CaDirectory, certificates: Iterable[Issued], now_ms: int
 ) -> list[str]:
-    """Return the names of the holders whose certificates may have been renewed unrecorded.
+    """Return the names of the clients and servers that may have a renewal unknown to the CA.
 
-    These are the holders of `certificates` whose last recorded certificate is due for renewal. If
-    the CA was restored from a backup, ``ca renew`` may have renewed such a certificate after the
-    backup was made. The CA can't tell whether it was restored, so this is only a suspicion.
+    If the CA was restored from a backup, it has no record of the renewals since that backup. So
+    this returns each holder of `certificates` whose last recorded certificate is due for renewal.
+    The CA can't tell whether it was restored, so the result is only a suspicion.
     """
     last = {name_of(each.certificate): each for each in certificates}
     return [

@@ -121,9 +121,9 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
 def is_known(certificate: x509.Certificate, history: Sequence[x509.Certificate]) -> bool:
     """Return whether the CA has a record of `certificate`, or of a later one for its holder.
 
-    `history` comes from `history_of`. A later certificate counts because a CA that was restored
-    from a backup may have forgotten `certificate`. Once the operator has renewed it by hand, its
-    holder can then fetch the new certificate through the broker.
+    `history` comes from `history_of`. A CA that was restored from a backup may have forgotten
+    `certificate`, and the operator then renews it by hand. The later certificate must count, so
+    that the holder can fetch it through the broker with a request that contains the forgotten one.
     """
     return any(each == certificate or is_later(each, certificate) for each in history)
 
@@ -210,7 +210,9 @@ def _revoked(
 def _is_replaced(authority: CaDirectory, newest: x509.Certificate) -> bool:
     own = issued_as(newest)
     if not own.is_client:
-        return False  # several servers, each with its own key, may share a host name
+        # A later certificate for the same host name doesn't replace a server's certificate, because
+        # several servers with different keys may share that name.
+        return False
     kind = [one for one in authority.issued_to(own.name) if one.only_connects == own.only_connects]
     return kind[-1].certificate != newest
 

@@ -105,9 +105,9 @@ class ChainVerifier:
         self.authorities = tuple(_load_authority(der) for der in ca_ders)
         self.dedicated = dedicated
         if dedicated and any(map(profiles.is_own_ca, self.authorities)):
-            # For a dedicated CA, the key usage is not checked and the CRL is optional. A CA that
-            # CipherMQ has made relies on both checks. Without them, its TLS-only certificates could
-            # sign, and a broker could withhold its CRL for ever.
+            # With `dedicated`, a certificate's key usage is not checked and the CRL is optional.
+            # That is unsafe for a CA that CipherMQ has made: its TLS-only certificates could then
+            # sign batches, and a broker could withhold its CRL for ever.
             raise CertificateError(
                 "dedicated_issuer is for CAs such as cert-manager's, but a CA that `ciphermq init` "
                 "made is trusted here: remove the setting, or that CA from ca.crt"
@@ -222,11 +222,12 @@ class ChainVerifier:
     def _of_trusted_cas(
         self, crls: Iterable[RevocationList]
     ) -> tuple[list[RevocationList], list[RevocationList]]:
-        """Return those of `crls` that this verifier's CAs have signed, and a second list of CRLs.
+        """Return those of `crls` that this verifier's CAs have signed, as two lists.
 
-        A CRL is parsed again if it was verified with another copy of its CA's certificate. Parsing
-        loses the unused CRLs that were kept with it (`RevocationList.set_aside`), so the second
-        list holds those.
+        The first list has the CRLs themselves. A CRL can carry further, unused CRLs of its CA
+        (`RevocationList.set_aside`). It loses them if it has to be parsed again, which happens if
+        it was verified with another copy of the CA's certificate. The second list has the unused
+        CRLs that would be lost in this way.
         """
         found, aside = [], []
         for crl in crls:

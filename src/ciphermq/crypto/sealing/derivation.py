@@ -61,9 +61,10 @@ def wrap_info(header_bytes: bytes, client: str, key_id: bytes) -> bytes:
 
 
 def binding(header_bytes: bytes, wraps: Buffer) -> bytes:
-    """Return the SHA-256 of a batch's header and wrapped session keys (H in the format).
+    """Return the SHA-256 of a batch's header and wrapped session keys.
 
-    It is the associated data of the body's encryption, and so binds the body to both.
+    This hash is the associated data when the body is encrypted, and so binds the body to the header
+    and the keys. The docstring of `ciphermq.crypto.sealing` calls it ``H``.
     """
     digest = hashlib.sha256(header_bytes)
     digest.update(wraps)

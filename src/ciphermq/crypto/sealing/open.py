@@ -128,9 +128,10 @@ class VerifiedBatch:
         return keyring.find(self._ref.key_id).blocking
 
     def unwrap(self, keyring: Keyring, session_keys: SessionKeys | None = None) -> bytes:
-        """Return the batch's session key, from the cache or by decrypting it (step 7 of opening).
+        """Return the batch's session key, from the cache `session_keys` or by decrypting it.
 
-        Raises `KeyMissing`, `WrapRefused` or `TokenAway`.
+        This is step 7 of the checks in `open_batch`. Raises `KeyMissing`, `WrapRefused` or
+        `TokenAway`.
         """
         if session_keys is not None and (known := session_keys.get(self._name)) is not None:
             return known

@@ -72,10 +72,10 @@ class RowKey:
     """An AES key (data key) that encrypts Outbox rows, with the sealed batch that stores it."""
 
     def __init__(self, secret: bytes, sealed: bytes, made_with: tuple[bytes, bytes]) -> None:
-        """Use `make` or `open` instead.
+        """Wrap a decrypted key. Callers should use `make` or `open` instead.
 
-        `made_with` holds the id of the key that `sealed` is encrypted for, and the hash of the
-        certificate that signed it.
+        `sealed` is the batch that stores the key. `made_with` holds the id of the public key that
+        this batch is encrypted for, and the hash of the certificate that signed the batch.
         """
         self.sealed = sealed
         self.id = hashlib.sha256(sealed).digest()[:16]
@@ -130,7 +130,7 @@ class RowKey:
         return cls(secret, sealed, (header.receivers[0].key_id, header.certificate_sha256))
 
     def is_of(self, signer: Signer, sealing_key: Opener) -> bool:
-        """Return whether this key was stored using this certificate and this sealing key."""
+        """Return whether this row key was signed by `signer` and encrypted for `sealing_key`."""
         return self._made_with == (sealing_key.key_id, signer.certificate_sha256)
 
     def encrypt(self, plaintext: bytes, claims: RowClaims) -> bytes:

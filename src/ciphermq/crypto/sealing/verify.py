@@ -36,7 +36,9 @@ class Verified(msgspec.Struct, frozen=True):
     index: int
     """This receiver's index among the batch's receivers."""
     bound: bytes
-    """The SHA-256 of the batch's header and wrapped session keys (H in the format)."""
+    """The SHA-256 of the batch's header and wrapped session keys, as `derivation.binding` computes
+    it.
+    """
     digest: bytes
     """The SHA-256 of the signed bytes, which only identical batches share."""
 

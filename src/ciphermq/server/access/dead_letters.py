@@ -55,7 +55,8 @@ class DeadLetterPolicy:
         client = source.owner
         if not client or self._may(client, target):
             return True
-        # The dead letters have no other queue to go to.
+        # Always allow the source's own dead-letter queue, even if another client owns it, because
+        # the dead letters have no other queue to go to.
         if target.name == DEAD_PREFIX + source.name:
             self._report_once(_LEFT_OVER, client, source.name, _resource(target))
             return True
@@ -69,8 +70,9 @@ class DeadLetterPolicy:
         if self._may(client, target):
             return
         if self._access.refuses_foreign_dead_letters:
-            # Log the refusal here as well as raising it. If other dead letters of the same redrive
-            # request have moved, the client sees no error.
+            # A redrive catches the error that is raised below, and goes on with the other dead
+            # letters. If any of those can move, the client never sees the error. So also log the
+            # refusal.
             self._report_once(_DIVERTED, client, source, _resource(target))
             self._access.require(client, Action.DEAD_LETTER, _resource(target))
         self._report_once(_ALLOWED, client, source, _resource(target))

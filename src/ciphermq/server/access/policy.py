@@ -383,8 +383,9 @@ class Access:
             decision = self.explain(client, action, resource)
             rule = f"; a rule that would allow it: {decision.rule}" if decision.rule else ""
             reason = decision.reason
-            # A client that rules restrict must not learn whether the queue exists. So it gets the
-            # hint about a missing group even if the queue does exist.
+            # If the queue doesn't exist, add a hint that a group of clients may be missing. But
+            # that hint would reveal whether the queue exists, and a client that is restricted by
+            # access rules must not learn that. So such a client gets the hint in either case.
             if not resource.owner or self.has_rules(client):
                 reason += _missing_group_hint(action, resource)
             raise AccessRefused(f"{client!r} may not {action.value} {resource}: {reason}{rule}")
@@ -452,7 +453,11 @@ def _is_of_topic(resource: Resource) -> bool:
 
 
 def _names(resource: Resource) -> tuple[str, ...]:
-    """Return the names under which a rule's pattern can match the resource."""
+    """Return the names against which an access rule's pattern is matched for this resource.
+
+    A subscriber's queue for a topic has a second name, its name up to the first slash. So a rule
+    for the subscriber's inbox also covers its topic queues.
+    """
     if _is_of_topic(resource):
         return resource.name, resource.name.partition("/")[0]
     return (resource.name if _OBJECT[resource.kind] != "broker" else "",)
@@ -473,10 +478,10 @@ def _lasting_name(resource: Resource) -> str:
 
 
 def _missing_group_hint(action: Action, resource: Resource) -> str:
-    """Return a hint for the refusal if the queue's name could be that of a missing group.
+    """Return a hint for the refusal if the queue's name could be that of a group of clients.
 
-    A group that doesn't exist looks like a missing ordinary queue. The refusal then suggests an
-    access rule for that queue, which would not help.
+    If the group doesn't exist, its queue looks like a missing ordinary queue. The refusal then
+    suggests an access rule for that queue, which would not help.
     """
     owner = group_owner(resource.name)
     if (action, resource.kind) != (Action.CONSUME, ResourceKind.QUEUE) or owner is None:

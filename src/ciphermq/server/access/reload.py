@@ -103,7 +103,8 @@ class AccessReloader(Reloader):
             return False
         found = await asyncio.to_thread(self._stamp)
         same = found == self._seen and not requested
-        # A refused file is tried again: the disk or permissions may have been repaired.
+        # Skip an unchanged file, unless it was refused last time. The cause may have been a fault
+        # of the disk or of the file's permissions, which may have been repaired since.
         if same and self._refused is None:
             return False
         # Read the file now and again after a wait, and accept it only if both reads agree. A

@@ -199,7 +199,11 @@ class Assignment:
 
 
 def _next_candidates(entry: QueueEntry) -> Bitmap:
-    """Return the next messages to deliver if they are suspected of crashing consumers, else 0."""
+    """Return the suspected poison messages to deliver next, or 0 for an ordinary delivery.
+
+    The result is 0 unless the entry's first ready message is suspected of crashing consumers. It is
+    then either that message alone, or a small group that begins with it.
+    """
     if entry.history is None or entry.history.crashes is None or entry.queue.is_dead:
         return 0
     ready = entry.ready

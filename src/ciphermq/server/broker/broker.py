@@ -183,7 +183,11 @@ class Broker:
         return Accepted(seq, seq, 0, duplicate=True)
 
     def _stored_chunk(self, client: str, header: Header, batch_id: int, size: int) -> int:
-        """Return the sequence number of this chunk or manifest if it is stored already, else 0."""
+        """Return the batch's sequence number if it is an already stored part of a large payload.
+
+        Such a part is a chunk, or the manifest (the message that stands for the payload). Returns 0
+        for any other batch.
+        """
         key = "" if header.exchange else header.routing_key
         before = self.state.payloads.stored_before(client, batch_id, key, size)
         return before.seq if isinstance(before, StoredBatch) else before or 0
@@ -504,7 +508,11 @@ class Broker:
             self.dead_letters.set_aside(held.entry, bits, detail, now)
 
     def batch_damaged(self, batch: StoredBatch, detail: str, now: int) -> None:
-        """Dead-letter a damaged batch's ready messages. Existing dead letters are held back."""
+        """Dead-letter the ready messages of a batch whose stored bytes are damaged.
+
+        Messages that are in a dead-letter queue already stay there, and are held back from
+        delivery.
+        """
         for entry in batch.all_entries():
             if bits := entry.ready:
                 self.dead_letters.set_aside(entry, bits, detail, now)
@@ -667,7 +675,10 @@ class Broker:
         return found
 
     def keep(self, entry: QueueEntry) -> None:
-        """Leave a batch from `take_out` in its queue, undelivered until the next start."""
+        """Leave a batch in its queue, because it could not move to the other engine.
+
+        The batch must come from `take_out`. It is not delivered until the broker's next start.
+        """
         entry.queue.park(entry, entry.live)
 
     def moved(self, entry: QueueEntry) -> None:

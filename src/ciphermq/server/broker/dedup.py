@@ -59,8 +59,8 @@ tag), the number of the batch's row, and the number of the `Slice` that contains
 _ENTRY: Final = _INDEX.size
 _TAG: Final = Struct(">H")
 _TAG_SHIFT: Final = 40
-"""Where an index entry's 16-bit tag is taken from in the hash of a batch id. The tag lies above all
-the bits that choose a bucket.
+"""Each entry in the index stores 16 bits of its batch id's hash (the tag). This is the position of
+the tag's lowest bit in the hash. The bits that choose the entry's bucket all lie below it.
 """
 _NUMBER: Final = 0xFFFFFFFF
 _SHORT: Final = 8 * _ENTRY
@@ -98,8 +98,8 @@ class Slice:
         self.oldest_ms = now
         self.newest_ms = now
         self.clients: dict[str, bytes] = {}
-        """A two-byte number for each client, counted from 0. Each row ends with the number of the
-        client that published the row's batch.
+        """Maps each client's name to a two-byte number, counted from 0. The slice has a row for
+        each batch, and the row stores this number in place of the name of the batch's sender.
         """
         self.rows = bytearray()
         self.count = 0
@@ -308,9 +308,10 @@ class Dedup:
     # --- in the journal -----------------------------------------------------------------------
 
     def before(self, lsn: int) -> Iterator[Slice]:
-        """Return the parts of the table whose journal records may be older than record `lsn`.
+        """Return the table's slices that may have a journal record older than the record `lsn`.
 
-        No batch is added to these parts later.
+        A slice is a group of batch ids that expire together. No further batch is added to the
+        returned slices.
         """
         self._closed = True
         return (slice_ for slice_ in list(self._slices) if slice_.lsn < lsn and slice_.count)
@@ -359,7 +360,10 @@ class Dedup:
     # --- in checkpoints -----------------------------------------------------------------------
 
     def closed(self) -> list[Slice]:
-        """Return the non-empty parts of the table for a checkpoint, and add no more to them."""
+        """Return the deduplication table's non-empty slices, for a checkpoint.
+
+        Batches that are published after this call go into a new slice.
+        """
         self._closed = True
         return [slice_ for slice_ in self._slices if slice_.count]
 

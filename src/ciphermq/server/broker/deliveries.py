@@ -208,7 +208,11 @@ class Deliveries:
                 consumer.stalled_tag = 0
 
     def follow_timeout(self, queue: Queue, before_ms: int) -> None:
-        """Apply a queue's new ack timeout to its consumers and deliveries, if it is longer."""
+        """Extend the ack timeout of a queue's consumers and deliveries after a settings update.
+
+        `before_ms` is the queue's former timeout. If the new timeout is shorter, existing consumers
+        and deliveries keep their longer one.
+        """
         new_ms = queue.spec.ack_timeout_ms
         for held in queue.held.values():
             if not new_ms:
@@ -331,7 +335,11 @@ class Deliveries:
                 self._wake(consumer.queue)
 
     def end_isolations(self, now: int, most: int) -> None:
-        """Resume deliveries to consumers that have had a suspected poison message long enough."""
+        """Resume deliveries to consumers whose wait after a suspected poison message is over.
+
+        A consumer that gets such a message gets nothing else for `CANDIDATE_ISOLATION` seconds at
+        most.
+        """
         for held in self.isolations.due(now, most):
             self._isolate(held, self._connection(held.owner), -1)
 

@@ -32,7 +32,7 @@ class Matcher(Protocol):
 
 
 class DirectMatcher:
-    """Matches bindings whose key is equal."""
+    """Matches the bindings whose key equals the routing key."""
 
     def __init__(self) -> None:
         self._queues: dict[str, dict[str, None]] = {}
@@ -137,7 +137,10 @@ class TopicMatcher:
 
 
 def _enter(node: _Node | None, nodes: dict[_Node, None]) -> None:
-    """Add `node` to `nodes`, with the nodes that follow it by "#", which can match no word."""
+    """Add `node` to `nodes`, together with its "#" child, that child's "#" child, and so on.
+
+    "#" may match zero words, so a routing key that reaches `node` also reaches those children.
+    """
     while node is not None and node not in nodes:
         nodes[node] = None
         node = node.words.get(_ANY)

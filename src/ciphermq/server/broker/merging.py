@@ -107,7 +107,7 @@ class ReasonMerger:
         return known if abs(dead.at_ms - known.at_ms) <= _SAME_TIME_MS else dead
 
     def merged(self) -> DeadInfo:
-        """Return the reasons of all messages."""
+        """Return one `DeadInfo` that holds the dead-letter reasons of all added messages."""
         (first, _), *others = self._messages.items()
         parts = tuple(
             DeadPart(tuple(bitmap.indices(bits)), each.reason, each.detail, each.at_ms)

@@ -83,7 +83,7 @@ class ChangeObserver(Protocol):
     """Is shown each batch before the batch changes, so that a checkpoint can save its state."""
 
     def keep(self, batch: StoredBatch) -> None:
-        """Note the batch's state: it is about to change."""
+        """Save the batch's state for the checkpoint, because the batch is about to change."""
 
 
 class Pager:
@@ -126,7 +126,9 @@ class Pager:
         self._queues: dict[Queue, None] = {}
         """Queues that may have waiting batches in pages on disk."""
         self._read: deque[QueuePage] = deque()
-        """The pages whose content (`rows`) is cached in memory, oldest first."""
+        """The pages of waiting batches whose content (`QueuePage.rows`) is cached in memory, oldest
+        first.
+        """
 
     def adopt(self, queue: Queue) -> None:
         """Allow a new queue's waiting batches to move to pages on disk.
@@ -168,9 +170,11 @@ class Pager:
             self._move(queue, plain)
 
     def file(self, queue: Queue, entries: dict[int, QueueEntry]) -> None:
-        """During a replay, move all but a queue's oldest `entries` (by position) to the disk.
+        """Move a queue's entries from memory to pages on disk, during a replay of the journal.
 
-        Entries that can't go into a page, or would fill less than half of one, stay in memory.
+        `entries` maps queue positions to entries, and the moved ones are removed from it. The
+        oldest entries stay in memory. So do entries that can't go into a page, or that would fill
+        less than half of one.
         """
         if not queue.sealed.pageable:
             return
@@ -184,9 +188,10 @@ class Pager:
         return not entry.held and entry.batch.seq not in self.copying and self.is_whole(entry)
 
     def is_whole(self, entry: QueueEntry) -> bool:
-        """Whether an entry has no state beyond its batch's, so that a page on disk can store it.
+        """Whether a queue entry could be rebuilt from its batch alone, and so may move to disk.
 
-        This ignores whether the entry is unacked.
+        The entry must cover the whole batch, be the batch's only entry, and have no delivery
+        history. This method doesn't check whether the entry is unacked.
         """
         batch = entry.batch
         return (
@@ -380,7 +385,11 @@ class Pager:
         return self._revive(page.queue, (rows[row],))[0]
 
     def expired(self, until_ms: int, most: int) -> list[QueueEntry]:
-        """Bring up to `most` batches that expire by `until_ms` back from the next due page."""
+        """Read up to `most` expired batches back from the disk, and return their entries.
+
+        A batch counts as expired if it expires by `until_ms`. Each call looks at only one page of
+        batches, the next one whose expiry timer is due.
+        """
         found: list[QueueEntry] = []
         for page in self.expiries.due(until_ms, 1):
             rows, ttl_ms, next_ms = self._rows(page), page.queue.spec.ttl_ms, 0
@@ -416,7 +425,10 @@ class Pager:
     # --- compaction ---------------------------------------------------------------------------
 
     def in_segment(self, segment: int) -> tuple[int, QueuePage | None]:
-        """Return how many paged-out batches lie in a journal segment, and one of their pages."""
+        """Count the batches in pages on disk whose bytes are stored in this journal segment.
+
+        Returns that count, and one of the pages that has such a batch, or None if there is none.
+        """
         found, some = 0, None
         for queue in self._queues:
             for page in queue.sealed.pages:
@@ -493,7 +505,7 @@ def _page_at(queue: Queue, pos: int) -> QueuePage | None:
 
 
 def _put_back(entries: list[QueueEntry]) -> None:
-    """Return entries to their ready queue, because they can't go to disk with their neighbours."""
+    """Return entries to the ready queue if they stay in memory while the others move to disk."""
     for entry in entries:
         if entry.ready:
             entry.queue.sealed.put_back(entry)

@@ -54,7 +54,7 @@ def too_large(most_bytes: int) -> ResourceLimit:
 
 
 def no_payload() -> NotFound:
-    """Return the error for a reader whose message has no payload at this broker."""
+    """Return the error for a consumer that asks for a large payload which the broker lacks."""
     return NotFound("the broker has no payload for this message: it was deleted, or never sent")
 
 
@@ -193,7 +193,8 @@ class Payloads:
             return False
         self._open.pop(payload.name, None)
         self._ended.pop(payload.name, None)
-        # During a replay the list of chunks is still empty, so there is nothing to remove later.
+        # During a replay of the journal, `payload.chunks` is empty, because `recovered` fills it
+        # only afterwards. There is then nothing to remove later.
         if payload.chunks:
             self._leaving.append(payload.chunks)
         return bool(payload.chunks)
@@ -323,7 +324,7 @@ class Payloads:
     # --- the end ------------------------------------------------------------------------------
 
     def ended(self) -> list[tuple[str, int]]:
-        """Return the payloads for which no queue holds a message (manifest) any more."""
+        """Return the large payloads that can be deleted, because no queue holds their message."""
         return list(self._ended)
 
     def end(self, names: Iterable[tuple[str, int]]) -> None:

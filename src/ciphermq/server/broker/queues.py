@@ -82,8 +82,8 @@ class Queue:
         `QueueInfo.switches`.
         """
         self.consumed_ms = 0
-        """The broker's start time, if messages were taken from the queue before that start, or else
-        0.
+        """The time at which the broker started, if messages were consumed from this queue in an
+        earlier run of the broker. Otherwise 0.
         """
         self.last_consumer = 0
         """The number of the consumer that got the last delivery, or 0 if there is none."""
@@ -272,8 +272,8 @@ class Queue:
     def park(self, entry: QueueEntry, bits: Bitmap, until_ms: int = 0) -> bool:
         """Hold back the messages `bits` from delivery until `unpark`. None may be unacked.
 
-        Returns whether these are the entry's first messages held back until `until_ms`, so that the
-        caller needs a new timer.
+        Returns True if no other message of the entry was already held back until `until_ms`. The
+        caller must then set a timer for that time.
         """
         parked = self.parked.setdefault(entry, {})
         first = until_ms not in parked
@@ -286,10 +286,10 @@ class Queue:
         return first
 
     def unpark(self, entry: QueueEntry, bits: Bitmap) -> list[int]:
-        """Stop holding back the messages `bits` from delivery, as far as they were held back.
+        """Stop holding back the messages `bits`. Any that are not held back are ignored.
 
-        Returns the `until_ms` values that no message of the entry waits for any more, so that the
-        caller can cancel their timers.
+        Returns the times (`until_ms` of `park`) for which the entry now has no held-back message
+        left, so that the caller can cancel their timers.
         """
         parked = self.parked.get(entry, {})
         over = []
@@ -690,12 +690,12 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
         self.history.crashes = levels or None
 
     def delivery_count(self, bits: Bitmap) -> int:
-        """Return the highest number of earlier deliveries among `bits`."""
+        """Return the highest number of earlier deliveries of any of the messages in `bits`."""
         deliveries = self.history.deliveries if self.history else {}
         return max((times for times, those in deliveries.items() if those & bits), default=0)
 
     def by_attempts(self, bits: Bitmap) -> Levels:
-        """Group `bits` by their number of failed delivery attempts."""
+        """Group the messages in `bits` by their number of failed delivery attempts."""
         return bitmap.by_level(self.history.attempts if self.history else {}, bits)
 
 
@@ -795,9 +795,9 @@ class Consumer:
         self.settled_tag = 0
         """The tag of the latest delivery of which the consumer has settled any message."""
         self.stalled_tag = 0
-        """The highest delivery tag that the broker had issued when one of this consumer's
-        deliveries last timed out. The consumer is assumed to be stuck since then, so this is reset
-        to 0 when it settles something.
+        """Set when one of this consumer's deliveries times out, to the highest delivery tag issued
+        so far. The broker then assumes that the consumer is stuck. Reset to 0 when the consumer
+        settles something.
         """
         self.isolated = 0
         """How many isolated deliveries the consumer has unacked. A delivery is isolated if it may

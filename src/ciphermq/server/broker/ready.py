@@ -90,8 +90,9 @@ class ReadyQueue(Generic[E, P]):
         the second deque (`newest`) can have.
         """
         self._behind: int | None = None
-        """The queue position at which the first deque is no longer enough: there the pages on disk
-        begin, or else the second deque (`newest`). None if the queue has neither.
+        """The queue position at which the entries outside the first deque begin. These entries are
+        in pages on disk or, if there are no pages, in the second deque (`newest`). None if the
+        queue has neither pages nor a second deque.
         """
 
     @property

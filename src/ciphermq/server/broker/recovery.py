@@ -164,7 +164,8 @@ class Recovery:
     def _snapshot(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         """Replace all queues, exchanges and bindings by those in a SNAPSHOT record.
 
-        That changes something only if the replay began here, or skipped damaged parts of the log.
+        Normally the earlier records have already produced the same state. The snapshot makes a
+        difference only if the replay began with it, or has skipped damaged parts of the log.
         """
         snapshot = records.decode_snapshot(meta)
         state, topology = self._state, self._topology
@@ -190,7 +191,10 @@ class Recovery:
         self._consumed.update(snapshot.consumed)
 
     def _add_queue(self, queue_id: int, spec: QueueSpec) -> None:
-        """Add a queue. If a journal repair has lost the deletion of a namesake, replace that."""
+        """Add a queue, replacing any earlier queue of the same name.
+
+        An earlier queue can still exist if a journal repair has lost the record of its deletion.
+        """
         former = self._state.queues.get(spec.name)
         if former is not self._state.queues_by_id.get(queue_id, former):
             raise ValueError("two queues have one id")
@@ -204,7 +208,10 @@ class Recovery:
         self._topology.add_queue(queue_id, spec)
 
     def _add_exchange(self, spec: ExchangeSpec) -> None:
-        """Add an exchange. If a journal repair has lost the deletion of a namesake, replace it."""
+        """Add an exchange, replacing any earlier exchange of the same name.
+
+        An earlier exchange can still exist if a journal repair has lost the record of its deletion.
+        """
         if (former := self._state.exchanges.get(spec.name)) is not None:
             self._topology.remove_exchange(former)
         self._topology.add_exchange(spec)
@@ -314,9 +321,9 @@ class Recovery:
     def _find_copied(self, record: CopyRecord) -> StoredBatch | None:
         """Return the batch that a COPY record replaces, or None if the replay has not seen it.
 
-        The batch may have moved to a page on disk, so the pages of the queues that the record names
-        are searched. If the batch is a dead letter, so are the pages of its original queue, because
-        a journal repair may have lost the record of the dead-lettering.
+        The batch may have moved to a page on disk, so this searches the pages of the queues that
+        the record names. For a dead letter, it also searches the pages of the original queue,
+        because a journal repair may have lost the record of the dead-lettering.
         """
         state = self._state
         if record.seq not in state.batches and state.pager is not None:
@@ -485,7 +492,11 @@ def delayed_until(due_ms: int) -> DeliveryHistory:
 
 
 def crash_records(batch: StoredBatch) -> list[CrashRecord]:
-    """Return the records of the batch's consumer crashes, because a `CopyRecord` omits them."""
+    """Return journal records that say how often consumers crashed on the batch's messages.
+
+    Compaction and checkpoints save a batch as a `CopyRecord`, which has no field for these counts.
+    So they save these records together with it.
+    """
     return [
         crash_record(entry, bits, crashes)
         for entry in batch.all_entries()

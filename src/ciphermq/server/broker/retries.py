@@ -45,7 +45,7 @@ Beyond this limit, the oldest disconnections are forgotten, and stay counted as 
 
 CRASHES_BEFORE_PAUSE: Final = 6  # limit
 """Once a message was unacked during this many consumer crashes, its redelivery is delayed, so that
-later messages can overtake it. Crashes with another cause rarely hit one message so often.
+later messages can overtake it. A harmless message is rarely involved in so many crashes by chance.
 """
 
 CANDIDATE_PAUSE: Final = 1.0  # limit
@@ -158,7 +158,8 @@ class Retries:
             return
         detail = f"no ack within {held.timeout_ms / 1000:g} s"
         for left, _ in self._count_attempt(held, held.bits, detail, now, timed_out=True):
-            self._state.put_back(entry, left, now)  # no back-off: the timeout was delay enough
+            # Requeue without a back-off, because the timeout has delayed the messages enough.
+            self._state.put_back(entry, left, now)
 
     def _count_crash(self, held: Unacked, now: int) -> None:
         """Count a consumer crash for each message of a delivery, since any may be at fault.

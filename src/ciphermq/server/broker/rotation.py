@@ -69,7 +69,7 @@ class ConsumerRotation(Generic[C]):
             self._round_of(consumer).remove(consumer)
 
     def ready(self, consumer: C) -> None:
-        """Put a consumer that may be able to take more into the rotation."""
+        """Put a consumer back into the round-robin, because it may be able to take deliveries."""
         if not consumer.waiting and consumer.number in self._consumers:
             consumer.waiting = True
             self._round_of(consumer).append(consumer)

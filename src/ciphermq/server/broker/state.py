@@ -327,9 +327,10 @@ class BrokerState:
         self.wake(queue)
 
     def check_expiry(self, entry: QueueEntry, now: int) -> None:
-        """Set the expiry timer again for an entry that has expired.
+        """If the entry's expiry time has passed, set its expiry timer again.
 
-        Messages don't expire while they are unacked, so the first timer may have skipped them.
+        Messages don't expire while they are unacked. So the first timer may have fired without
+        effect, and messages that have been requeued since then still have to expire.
         """
         expires_ms = entry.expires_ms
         if 0 < expires_ms <= self.times.of_expiry(now):

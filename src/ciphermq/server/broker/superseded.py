@@ -80,14 +80,19 @@ class SupersededConsumers:
             self._taken_over[owner] = _merged(self._taken_over.get(owner, []), taken_over)
 
     def ended(self, owner: object, *, lost: bool) -> None:
-        """Note that a connection has ended. If it broke, count a crash for what it had unacked."""
+        """Note that a connection has ended.
+
+        If the connection broke (`lost`), count a consumer crash for each message that its consumers
+        had unacked when they were replaced.
+        """
         taken_over = self._taken_over.pop(id(owner), [])
         for entry, bits, was_isolated in taken_over if lost else ():
             for before, those in bitmap.by_level(entry.crashes, bits & entry.live).items():
                 # Many consumers can crash before the broker notices the first lost connection, so
-                # many of these crashes may be counted at once. They may make a message a suspected
-                # poison message. Beyond that, a crash counts only if the message was delivered
-                # alone. Otherwise harmless messages would come close to being dead-lettered.
+                # one message can have many crashes counted at once. Count them only until the
+                # message is a suspected poison message. After that, count a crash only if the
+                # message was delivered alone. Otherwise harmless messages would come close to being
+                # dead-lettered.
                 if was_isolated or before <= CRASHES_BEFORE_ISOLATION:
                     if self._state.observer is not None:
                         self._state.observer.keep(entry.batch)

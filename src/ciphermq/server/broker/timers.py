@@ -92,7 +92,7 @@ class TimerWheel(Generic[T]):
         return found
 
     def _next_bucket(self, now_ms: int) -> bool:
-        """Open the next bucket if it is due; return whether it was."""
+        """Move the next due bucket's items into `_due`; return False if no bucket is due."""
         while self._ticks and self._ticks[0] * self._quantum <= now_ms:
             tick = heapq.heappop(self._ticks)
             bucket = self._buckets.pop(tick, None)

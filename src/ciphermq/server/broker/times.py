@@ -19,7 +19,7 @@ class Times(NamedTuple):
     trusted_offset: int = 0
     expiry_paused: bool = False
     agreed_offset: int = 0
-    """The offset of the time of day when a client's clock last agreed with the broker's."""
+    """The value that `day_offset` had when a client's clock last agreed with the broker's."""
 
     @property
     def confirmed(self) -> bool:
@@ -41,9 +41,13 @@ class Times(NamedTuple):
         return max(now + self.trusted_offset, min(created_ms, latest_ms))
 
     def of_expiry(self, now: int) -> int:
-        """Return the time by which expiry is judged, or 0 while expiry is paused."""
+        """Return the time to compare with messages' expiry times, or 0 while expiry is paused."""
         return 0 if self.expiry_paused else now + self.trusted_offset
 
     def of_retention(self, now: int) -> int:
-        """Return the time on the clock that measures how long unfinished payloads are idle."""
+        """Return the time that is used to measure how long an unfinished upload has been idle.
+
+        This is the earlier of the monotonic time and the trusted time of day, so that a forward
+        jump of the system's clock deletes no payload.
+        """
         return now + min(0, self.trusted_offset)

@@ -75,10 +75,11 @@ class Catalog(Protocol):
     async def replace_key(
         self, client: str, version: int, record: bytes, *, expected: bytes | None
     ) -> bool:
-        """Store `record` as `put_key` does, if `expected` is stored (compare-and-set).
+        """Store `record` as `put_key` does, but only if the stored record equals `expected`.
 
-        `expected` is None if there must be no record yet. Returns whether `record` is the stored
-        one now. Of all calls with the same `expected`, on any server, at most one stores anything.
+        This is a compare-and-set. Pass None as `expected` if there must be no record yet. Returns
+        whether `record` is the stored record afterwards. If several calls have the same `expected`,
+        even on different servers, at most one of them stores anything.
         """
 
     async def get_key(self, client: str, *, cached: bool = False) -> bytes | None:

@@ -156,7 +156,8 @@ class PostgresPool:
                 yield connection
         except BaseException as error:
             if isinstance(error, asyncpg.ReadOnlySQLTransactionError):
-                # The host is read-only now, also for the other connections.
+                # The host has become read-only. That affects all of the pool's connections, so
+                # close them all.
                 self._drop_connections()
             elif not isinstance(error, asyncpg.PostgresError):
                 # After this error the connection's state is unknown, so it must not be used again.

@@ -54,7 +54,7 @@ class MessageWriter(Protocol):
     """Writes the rows of 1.x messages, in the same transactions as the rows of batches."""
 
     def begin_flush(self, deferred: list[Any]) -> None:
-        """Put the rows back into the buffer that the previous flush could not write yet."""
+        """Return the `deferred` rows, which the previous flush could not write, to the buffer."""
 
     async def write(self, connection: Connection, rows: list[Any], *, committed: bool) -> list[Any]:
         """Write `rows` in the open transaction; return the rows deferred to the next flush.
@@ -171,12 +171,12 @@ class MetadataWriter:
                 self._messages.end_flush(self._deferred)
 
     async def _write_buffered(self) -> None:
-        """Write groups of rows until one of them has emptied the buffer.
+        """Write the buffered rows in groups, and stop after the group that empties the buffer.
 
-        Rows that arrive after that wait for the next flush. Under steady traffic some rows arrive
-        during every commit, so the flush would otherwise never end. That would hold up traces,
-        pruning, and the deletion of the files in which the extension for 1.x keeps its buffered
-        rows.
+        Rows that arrive while that last group is written wait for the next flush. Under steady
+        traffic some rows arrive during every commit, so the flush would otherwise never end. That
+        would hold up traces, pruning, and the deletion of the files in which the extension for 1.x
+        keeps its buffered rows.
         """
         emptied = False
         while self._unwritten or not emptied:

@@ -55,7 +55,11 @@ class Arrivals:
         """How many publishes may proceed, but have not been resumed by the event loop yet."""
 
     def __bool__(self) -> bool:
-        """Whether publishes must go through `wait`, for older messages or to keep their order."""
+        """Whether a new publish must call `wait` first, so that it doesn't overtake anything.
+
+        It could overtake messages that are still coming from another engine, or earlier publishes
+        that were just refused or released.
+        """
         return bool(self._left or self._refused or self._released)
 
     # --- for what moves the messages ----------------------------------------------------------
@@ -120,7 +124,7 @@ class Arrivals:
             self._released -= held.goes
 
     async def _yield_to_released(self) -> None:
-        """Let the publishes run first that have just finished waiting, because they are older."""
+        """Yield to the event loop, so that older publishes whose wait has just ended run first."""
         self._released += 1
         try:
             await asyncio.sleep(0)
@@ -130,7 +134,11 @@ class Arrivals:
     def _may_proceed(
         self, client: str, queues: frozenset[str], before: Iterable[_HeldPublish]
     ) -> bool:
-        """Whether a publish has no older messages or earlier publishes to wait for."""
+        """Whether a publish may go ahead now.
+
+        It must wait if older messages for its `queues` are still to come from another engine, or if
+        the same client has an earlier publish in `before` that goes to any of these queues.
+        """
         return self._left.keys().isdisjoint(queues) and not any(
             each.client == client and each.queues & queues for each in before
         )

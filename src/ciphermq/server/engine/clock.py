@@ -86,7 +86,7 @@ class BrokerClock:
         return self.steady() + self.offset_ms
 
     def trusted(self) -> int:
-        """Return the time of day, without jumps forwards that no client has confirmed."""
+        """Return the time of day, minus any forward jumps that no client's clock has confirmed."""
         return self.time_of_day() - self.unconfirmed_ms
 
     def left_until(self, expires_ms: int) -> int | None:
@@ -106,7 +106,7 @@ class BrokerClock:
         return Times(self.offset_ms, trusted_ms, self.expiry_paused, self._agreed_ms)
 
     def retention(self) -> int:
-        """Return the time by which the age of stored data is judged before it is deleted."""
+        """Return the time to use when deciding whether stored data is old enough to be deleted."""
         return min(self.steady(), self.trusted())
 
     # --- changes ------------------------------------------------------------------------------

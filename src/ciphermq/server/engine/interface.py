@@ -87,7 +87,7 @@ class Delivery(msgspec.Struct, frozen=True):
     count: int
     """The number of messages in the whole batch."""
     redeliveries: int
-    """How often the most retried message in `live` was delivered before."""
+    """The highest number of earlier deliveries of any message in this delivery."""
     redelivered: bool
     batch_id: bytes
     sender: str
@@ -135,8 +135,8 @@ class QueueState(msgspec.Struct, frozen=True):
     """Why the messages are waiting, as text. Empty if nothing holds them up."""
     consumers: list[ConsumerState]
     retried: int = 0
-    """How many of the queue's ready messages are really waiting for a retry, and can't be delivered
-    yet.
+    """How many messages are counted as ready, but can't be delivered yet because they are waiting
+    for a retry.
     """
     siblings: int = 0
     """How many more entries than batches the queue has. An entry is the part of a batch that was
@@ -193,7 +193,11 @@ class Engine(Protocol):
     def guarantees(self) -> Guarantees: ...
     @property
     def clock(self) -> BrokerClock:
-        """The engine's clock. The server watches it, and reports the clients' times to it."""
+        """The engine's clock.
+
+        The server has it check for jumps of the system's time, and passes it the times that clients
+        report.
+        """
 
     @property
     def pending_bytes(self) -> int:
@@ -382,7 +386,11 @@ class Engine(Protocol):
 
     async def purge(self, queue: str) -> int: ...
     def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
-        """List batches like `peek`, from memory only. The headers lack receivers and exchange."""
+        """Describe batches as `peek` does, but without reading from the disk.
+
+        The headers in the result are therefore incomplete: they lack the receivers and the
+        exchange.
+        """
 
     async def peek(
         self, queue: str, *, batches: int, offset: int = 0, pos: int = 0

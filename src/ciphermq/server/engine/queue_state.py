@@ -39,9 +39,11 @@ def state_of(queue: Queue, times: Times) -> QueueState:
 
 
 def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueState:
-    """Return the state of a cluster's queue, which has one local part for each consuming client.
+    """Return the state of a cluster's queue, combined from this server's `parts` of it.
 
-    `unconsumed` says that messages are waiting outside these parts, and nobody consumes the queue.
+    The server has one part for each client that consumes the queue, with the batches that it has
+    prefetched for that client. `unconsumed` says that further messages are waiting in RabbitMQ, and
+    nobody consumes the queue.
     """
     found = [state_of(each, times) for each in parts]
     consumers = [consumer for each in found for consumer in each.consumers]

@@ -42,7 +42,7 @@ FILE_SIZE: Final = 2 * _SLOT_SIZE
 
 
 class Bounds(NamedTuple):
-    """How far a log must reach at both ends, so that missing segments can be noticed.
+    """The first and last segment that a log must have, so that missing ones are noticed.
 
     All numbers are 0 in a log without records.
     """
@@ -60,12 +60,15 @@ class Bounds(NamedTuple):
     log must reach at least that far.
     """
     closed: bool = False
-    """Whether the log was closed properly, so that the group of records `sequence` is its last."""
+    """Whether the log was closed properly. If so, `sequence` is the number of the log's very last
+    group of records.
+    """
 
     def outgrown(self, end: ScannedGroup | None) -> bool:
-        """Whether a log that ends with `end` was extended by an older broker.
+        """Whether an older broker has appended to the log since these bounds were recorded.
 
-        Brokers of 2.0.0b1 and older don't update the file ``bounds``.
+        `end` is the log's last good group of records. Brokers of 2.0.0b1 and older don't update the
+        file ``bounds``, so the log then reaches further than the file says.
         """
         if end is None or end.segment < self.last:
             return False
@@ -139,7 +142,10 @@ class BoundsFile:
             self._files.close(fd)
 
     def write_as_found(self, end: ScannedGroup | None, *, journal: bytes | None = None) -> None:
-        """Record where the closed log in the directory begins, and that it ends with `end`."""
+        """Record the present first and last segment as the bounds of a log that is not open.
+
+        `end` is the log's last group of records, or None if the log has no records.
+        """
         bounds = Bounds(journal or self.current().journal, closed=True)
         if end is not None:
             bounds = bounds._replace(

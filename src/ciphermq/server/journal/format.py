@@ -167,7 +167,7 @@ class GroupHeader(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The size of the whole group in bytes."""
+        """The size in bytes of the whole group of records."""
         return GROUP_SIZE + self.index_length + self.payloads_length
 
 

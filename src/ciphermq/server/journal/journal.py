@@ -66,7 +66,9 @@ payloads.
 """
 
 MAX_SIZE: Final = 1 << 30
-"""The maximum size of a segment, group or record, so that lengths and offsets are below 2**32."""
+"""The maximum size in bytes of a segment, of a record, and of a group of records that are written
+together. It keeps all lengths and offsets below 2**32.
+"""
 _LEND_TIMEOUT: Final = 10.0
 """Seconds to wait for the writer thread to release some of the journal's reserved disk space, so
 that another file can use it. The wait is limited, because the writer may have stopped.
@@ -199,14 +201,14 @@ class Journal:
     ) -> None:
         """Start writing.
 
-        `append` calls `snapshot`, on its own thread, whenever a segment begins. The other callbacks
-        run in the writer thread and must not block: `on_durable` gets ``(lsn, location)`` of each
-        record of a group that is now on disk. `on_refused` gets the numbers of records that were
-        not written because the disk is full (`JournalFull`). `on_failed` is called once, when
+        `snapshot` is called whenever a segment begins, on the thread that appends. The other
+        callbacks run in the writer thread and must not block: `on_durable` gets ``(lsn, location)``
+        of each record of a group that is now on disk. `on_refused` gets the numbers of records that
+        were not written because the disk is full (`JournalFull`). `on_failed` is called once, when
         nothing can be confirmed any more.
 
-        After `on_refused` all records with a payload are refused until `resume`, even if there is
-        space.
+        After `on_refused`, records with a payload are refused until `resume`, even if there is
+        space. Records that are marked as `essential` are exempt.
         """
         writer = self._running()
         self._snapshot = snapshot
@@ -310,7 +312,10 @@ class Journal:
         self._running().resumed = (refused, self._next_lsn)
 
     def _begin_segment(self, writer: JournalWriter, size: int) -> None:
-        """Begin a new segment, unless a full disk's refusals have left enough space in this one."""
+        """Begin a new segment, unless a record of `size` bytes fits into this one after all.
+
+        The record may fit if a full disk has refused earlier records, which then take no space.
+        """
         if writer.rotations == self._rotations:
             # Records that the full disk refused take no space in the segment, so add their bytes
             # back to its free space. Otherwise refused publishes would begin one segment after

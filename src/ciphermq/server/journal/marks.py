@@ -40,10 +40,10 @@ class WrittenGroup(NamedTuple):
 
     segment: int
     start: int
-    """The group's offset in the segment's file."""
+    """The offset in the segment's file at which this group of records begins."""
     sequence: int
     lsn: int
-    """The number of the group's last record."""
+    """The number of the last record in this group of records."""
 
 
 class StampedSegment(NamedTuple):

@@ -73,8 +73,9 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     replayed.
     """
     unchecked: bool = False
-    """Whether a missing first segment would go unnoticed. That is so if an older version was the
-    last to write the log, because it doesn't record the first segment in the file ``bounds``.
+    """Whether recovery could not check that the log's first segment is present. This happens if an
+    older version was the last to write the log, because older versions don't record the first
+    segment in the file ``bounds``.
     """
 
     def describe(self) -> str:

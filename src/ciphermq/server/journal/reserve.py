@@ -108,7 +108,10 @@ class Reserve:
         return True
 
     def lend(self) -> bool:
-        """Release a little disk space for the catalog; return False if it may not have more."""
+        """Give up a little of the reserved disk space, so that the catalog can write.
+
+        Returns False if the catalog has already had its share, or if nothing is left.
+        """
         if self._lent * _LENT_FRACTION >= self.size:
             return False
         self._lent += _LOAN_BYTES

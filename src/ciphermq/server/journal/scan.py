@@ -91,7 +91,7 @@ class SegmentScan:
         self.header = decode_header(block, self.segment, at=SPARE_AT if spare else 0)
 
     def group(self, at: int) -> ScannedGroup:
-        """Return the group that begins at `at`, or raise `BadBytes`."""
+        """Return the group of records that begins at the offset `at`, or raise `BadBytes`."""
         header = decode_group_header(self._take(at, GROUP_SIZE), self.header, at)
         if at + header.size > self.size:
             raise BadBytes("a group is cut off by the end of the file")
@@ -190,7 +190,8 @@ class _Order:
         self._on_gap = on_gap
 
     def gap(self, path: Path, start: int, end: int, reason: str, *, followed: bool) -> None:
-        # Forget the expected number, or the next records would report this gap again.
+        # After a gap, accept any sequence number for the next group of records. Otherwise that
+        # group would seem out of sequence, and the same gap would be reported again.
         self.sequence = None
         self._on_gap(Gap(path, start, end, reason, followed))
 

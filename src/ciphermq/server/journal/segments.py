@@ -249,18 +249,20 @@ class Written(msgspec.Struct, frozen=True):
     """What a group of records adds to its segment, in bytes unless stated otherwise."""
 
     size: int
-    """The size of the whole group."""
+    """The size in bytes of the whole group of records."""
     snapshot: int
-    """The size of the snapshot record with which the segment begins, if this group contains it."""
+    """The size of the segment's first record (a snapshot), if that record is in this group of
+    records.
+    """
     payloads: int
     """The number of records with a payload."""
     payload_bytes: int
     overhead: int
     """The size of the headers and metadata of the records with a payload."""
     carried: int = 0
-    """The size of the records without a payload that compaction wrote (deduplication entries, for
-    example). Compacting this segment would write such records again, so they are not counted as
-    space to gain.
+    """The size of the payload-free records that compaction has written, such as deduplication
+    entries. A later compaction of this segment would have to write such records again, so they
+    don't count as space that it would free.
     """
 
 
@@ -296,7 +298,7 @@ class _Segment:
 
     @property
     def gain(self) -> int:
-        """The bytes that compacting the segment would free; none if it has only copies."""
+        """The bytes that compacting the segment would free, after subtracting what it copies."""
         return self.size - self.fixed - self.live - self.carried - self.records * _COPY_OVERHEAD
 
     def fits(self, available: int, *, begun: bool = False) -> bool:
@@ -308,7 +310,8 @@ class _Segment:
         """
         if not self.live_records:
             return True
-        need = self.live + self.fixed  # `fixed` is for a new segment that the copies may begin
+        # The copies may need a new segment. Add `fixed` for its header and snapshot.
+        need = self.live + self.fixed
         if begun:
             return (need + self.live_records * _COPY_OVERHEAD) * 8 <= available * 7
         return (need + self.records * _COPY_OVERHEAD) * 4 <= available * 3
@@ -343,8 +346,8 @@ class SegmentUsage:
         self._all = _Segment()
         self._all.size = self._all.fixed = 0
         self._early: dict[int, tuple[int, int]] = {}
-        """The needed records and bytes of segments that `added` has not registered yet. `changed`
-        can report them earlier, during a start.
+        """During a start, `changed` may be called for a segment before `added` has registered it.
+        This dict holds such a segment's count of needed records and bytes until then.
         """
 
     def added(self, segment: int) -> None:
@@ -438,7 +441,7 @@ class SegmentUsage:
             return number if urgent and dead >= self.least_gain and self._frees_space() else None
 
     def _frees_space(self) -> bool:
-        """Whether compacting the oldest segments, up to some later one, would free enough space."""
+        """Whether compacting some number of the oldest segments would free enough space."""
         gain = size = 0
         for info in self._segments.values():
             gain += info.gain

@@ -268,11 +268,11 @@ class JournalWriter:
             return
 
     def _uncache(self, tail: ActiveSegment) -> None:
-        """Drop written data from the kernel's cache, if consumers don't need to read it.
+        """Drop written data from the kernel's page cache, unless consumers may have to read it.
 
-        They don't while all needed payloads fit into the broker's own cache. The kernel then reuses
-        the same memory for the next write, and that memory is still in the processor's cache. That
-        saves a third of the CPU time of writing.
+        Consumers don't read from the file as long as all needed payloads fit into the broker's own
+        cache. Once the data is dropped, the kernel reuses its memory for the next write, while that
+        memory is still in the processor's cache. That saves a third of the CPU time of writing.
         """
         if self._usage.totals()[2] <= limits.RECENT_PAYLOAD_CACHE:
             self.priority.in_system_call()
@@ -420,7 +420,10 @@ class JournalWriter:
             )
 
     def _refuse(self, group: list[JournalEntry]) -> list[JournalEntry]:
-        """Refuse the records that must wait for space; return the others."""
+        """Refuse the records that may not be written to a full disk; return the others.
+
+        A record is refused if it has a payload and is not marked as `essential`.
+        """
         rest: list[JournalEntry] = []
         refused: list[int] = []
         largest = 0

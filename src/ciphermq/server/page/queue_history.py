@@ -115,7 +115,11 @@ class QueueHistory:
 
 
 def _trim(samples: array[int], first_step: int, max_samples: int) -> None:
-    """Drop the oldest samples beyond `max_samples`, and those superseded by `first_step`."""
+    """Drop the oldest samples beyond `max_samples`, and any that are too old for the charts.
+
+    The charts begin at the sampling step `first_step`. The last sample at or before that step is
+    kept, because a sample's values hold until the next sample.
+    """
     at = max(0, len(samples) - max_samples * _WIDTH)
     while at + _WIDTH < len(samples) and samples[at + _WIDTH] <= first_step:
         at += _WIDTH

@@ -103,8 +103,8 @@ class QueueViews:
         part = query.get("filter", "")
         found = await find_queues(self._engine, part, dead=False)
         note = ""
-        # The services' internal receipt queues are summed up in one line, unless the filter seems
-        # to ask for them.
+        # Each service has internal queues for receipts. Show one summary line in place of their
+        # rows, unless the user's filter seems to ask for them.
         if "/" not in part and "receipts" not in part:
             note = _receipts_line(await matching(found, _is_folded))
             found = await matching(found, lambda info: not _is_folded(info))

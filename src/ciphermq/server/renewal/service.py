@@ -166,8 +166,9 @@ class RenewalSession:
     async def _result(self, frame: Request) -> Any:
         desk, own = self._context.renewals, self._service.own
         if isinstance(frame, frames.RenewalList):
-            # A CRL that has just arrived may have switched the renewal of certificates on. So let
-            # this server store its own request before the CA gets the list.
+            # The CA is asking for the list of renewal requests. It may just have sent the CRL that
+            # switches automatic renewal on. So first let this server add the request for its own
+            # certificate.
             await own.check()
             return await desk.waiting(frame.after)
         if isinstance(frame, frames.RenewalPut):

@@ -34,8 +34,10 @@ _NEEDED: Final = {
     ("queue", "dead-letter"): (Action.DEAD_LETTER,),
     ("queue", "administer"): (Action.PURGE, Action.PEEK, Action.BIND, Action.DELETE),
 }
-"""For each kind of object and each action that a rule can name, the `Action` values that must all
-be allowed if the object exists.
+"""The permissions that CHECK_ACCESS tests for each question about an existing queue or exchange.
+
+The key is the question, in the words of the access rules: the kind of object, and what the client
+wants to do. The answer is yes only if the client is allowed every `Action` in the value.
 """
 
 
@@ -58,7 +60,11 @@ async def check_access(context: ServerContext, client: str, frame: CheckAccess) 
 async def _decide(
     context: ServerContext, client: str, action: str, wanted: ObjectPattern
 ) -> Decision:
-    """Check each `Action` that `action` needs; return the first refusal, or else the first."""
+    """Decide whether `client` may do `action`, as access rules name it, on the object `wanted`.
+
+    That can take several permissions (`Action` values). If any is refused, the first refusal is
+    returned. Otherwise the decision on the first permission is returned.
+    """
     try:
         needed, resource = await _actions_and_resource(context, client, action, wanted)
     except AccessRefused as error:
@@ -67,8 +73,9 @@ async def _decide(
     decision = next((each for each in decisions if not each.allowed), decisions[0])
     if not decision.rule:
         return decision
-    # The rule that we suggest must grant all of the needed actions. If the action that was asked
-    # about doesn't, as for most actions on an inbox, suggest `administer`.
+    # The answer suggests an access rule, which must grant all of the needed permissions. A rule for
+    # `action` itself may not be enough, as for most actions on an inbox. In that case, suggest a
+    # rule for `administer`.
     rights = [RIGHTS.get((each, resource.kind)) for each in needed]
     suffices = all(each and action in (each.grants or ()) for each in rights)
     rule = context.access.rule_for(client, action if suffices else "administer", resource)

@@ -101,7 +101,7 @@ async def list_rows(context: ServerContext, client: str, frame: List) -> list[Ro
     if frame.what == "queues" and frame.exact:
         # Receivers often ask for one queue, so look it up instead of listing all queues.
         items = _listed(context, filter(None, [context.engine.queue(frame.prefix)]))
-    elif frame.what == "bindings":  # subscribers ask this often, so filter early
+    elif frame.what == "bindings":  # subscribers list bindings often, so filter by prefix first
         items = _bindings(context, frame.prefix)
     else:
         payloads = await context.engine.payloads(frame.prefix) if frame.what == "queues" else []

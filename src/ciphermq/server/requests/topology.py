@@ -202,8 +202,8 @@ async def delete(context: ServerContext, client: str, frame: Delete) -> int:
     if frame.queue is not None:
         context.access.require(client, Action.DELETE, context.queue(frame.queue))
         if frame.reuse and context.reply_queues.keeps(frame.queue):
-            # Only the queue's own client may return it for reuse. If an administrator or another
-            # client could, the queue might still be in use.
+            # Only the client that owns a reply queue may hand it back for reuse. If an
+            # administrator or another client did so, the owner might still be using the queue.
             if reply_queue_owner(frame.queue) != client or not context.engine.queue(frame.queue):
                 raise NotFound(f"{client!r} has no reply queue {frame.queue!r}")
             context.reply_queues.keep(frame.queue)

@@ -124,7 +124,7 @@ def _listeners(settings: ServerSettings) -> Iterator[str]:
         ("server.zmq_address", server.zmq_address),
         ("http.address", http.address),
     ):
-        # Port 0 is any free port, so it is never taken.
+        # Port 0 means any free port, so it can't conflict with another address.
         if address is not None and address[1] and taken.setdefault(address, key) != key:
             yield f"{key} is the same as {taken[address]}: each needs a port of its own"
     if http.address is None:
@@ -190,7 +190,7 @@ def _logging(logging: LoggingSection) -> Iterator[str]:
 
 
 def _environment(environment: Mapping[str, str]) -> Iterator[str]:
-    """Warn of variables that separate section and key by one underscore or a dot, not two."""
+    """Warn of environment variables with ``_`` or ``.`` in place of ``__`` before the key."""
     meant = {
         f"{ENVIRONMENT_PREFIX}{name}{mark}{key}".upper(): (
             f"{ENVIRONMENT_PREFIX}{name}{ENVIRONMENT_DELIMITER}{key}".upper()

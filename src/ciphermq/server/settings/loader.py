@@ -270,10 +270,11 @@ def _resolve_paths(values: dict[str, Any], base: Path) -> None:
 def _with_absolute_paths(
     settings: ServerSettings, base: Path, values: dict[str, Any]
 ) -> ServerSettings:
-    """Make the remaining paths absolute.
+    """Make the paths absolute that come from defaults or from the environment.
 
-    Defaults are relative to the file, paths from the environment to the working directory. The
-    paths in `values`, which are from the file, are absolute already.
+    A default path is relative to the configuration file's directory, `base`. A path from the
+    environment is relative to the working directory. The paths in `values` come from the file, and
+    are absolute already.
     """
     changed = {}
     for name, kind in sections().items():

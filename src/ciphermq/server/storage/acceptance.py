@@ -27,7 +27,10 @@ from ciphermq.server.storage.presence import is_server_absent
 
 
 def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
-    """Raise an error with advice if `accept` can't repair these losses, or if a broker runs."""
+    """Raise an error with advice if `accept` can't deal with the losses in `found`.
+
+    If there are losses, this also raises an error while a broker is running.
+    """
     parts = {loss.part for loss in found.losses}
     if not found.is_repairable:
         raise storage.refusal(found.losses)

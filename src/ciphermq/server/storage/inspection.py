@@ -164,9 +164,10 @@ async def inspect(storage: BrokerStorage, *, database: bool = True) -> Inspectio
 
 
 def _markers(storage: BrokerStorage, losses: list[Loss]) -> dict[Path, Marker]:
-    """Read the files that record the journal's and catalog's ids; add damaged ones to `losses`.
+    """Read the marker files, which record the ids of the broker's journal and catalog.
 
-    The data directory's own marker file comes first. Its copies are left out if it overrules them.
+    Damaged files are added to `losses`. The result begins with the marker file in the data
+    directory. Its copies elsewhere follow, unless it overrides them (see `Marker.overrules`).
     """
     paths = [storage.directory / INNER]
     if storage.settings is not None and storage.config is not None:

@@ -46,12 +46,12 @@ class Marker(msgspec.Struct, frozen=True):
     restoring: bool = False
     """Whether a restore into the data directory has begun and not ended."""
     copies: list[int] | None = None
-    """The modification times of this marker file's copies outside the data directory.
+    """The modification times that this file's copies outside the data directory had when the
+    command `start-empty` was run.
 
-    `start-empty` records them, and every start of a broker changes them. `start-empty` may have
-    been run by mistake while the data volume was not mounted. If the times differ now, a broker has
-    since run with the real volume, which hid this marker. This marker then no longer overrules the
-    copies.
+    An operator may run that command by mistake while the data volume is not mounted. This file is
+    then hidden once the volume is mounted, and a broker that starts with the volume updates the
+    copies. So if the times have changed, this file is outdated and no longer overrides the copies.
     """
     loss: str = ""
     """A random id that changes with each restore or repair. It becomes part of the id by which

@@ -116,7 +116,10 @@ class MoveFile:
         disk.write_file(self.path, text + b"\n", mode=_MODE, replace=True)
 
     def ask(self, target: EngineKind) -> None:
-        """Ask for a move, which may reverse one that is under way."""
+        """Record a request to move the queues to the engine `target`.
+
+        If a move in the opposite direction is under way, the request reverses that move.
+        """
         with self._locked():
             found = self.read()
             if found is not None and found.begins:
@@ -141,7 +144,10 @@ class MoveFile:
         return note if note is not None and note.step is MoveStep.ASKED else None
 
     def noticed(self, reason: str = "") -> None:
-        """Record that the server is ending its sessions. `reason` says what must finish first."""
+        """Record that the server has seen the request for a move, and is ending its sessions.
+
+        `reason` says what the server is still waiting for, if anything.
+        """
         with self._locked():
             if (note := self.read()) is not None:
                 self.write(replace(note, step=MoveStep.STOPPING, reason=reason))
@@ -182,7 +188,9 @@ class MoveFile:
             return
         if note.target != kind and not note.interrupted:
             self.abort(f'the server was started with engine.kind = "{kind}"')
-            note = self.read() or note  # after the abort, this may be the earlier, opposite move
+            # If the aborted move was to reverse an earlier move, the file now describes that
+            # earlier move again. So reread the file.
+            note = self.read() or note
         if note.target == kind and note.interrupted:
             self.update(replace(note, interrupted=False, reason=""))
 

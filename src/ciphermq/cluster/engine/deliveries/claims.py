@@ -72,7 +72,9 @@ class _Report(msgspec.Struct, frozen=True, omit_defaults=True):
     """The queues about which the reporting server is still waiting for the other servers' answers.
     """
     answered: dict[str, int] = {}
-    """For each other server, the number of its latest question that this report answers."""
+    """For each other server, the number of the latest question from that server which this report
+    answers. A server asks such questions to learn which batches the others are still handling.
+    """
 
 
 @dataclass
@@ -93,7 +95,7 @@ class Claimant(Protocol):
         """Return the queues with long-unacked deliveries, and the batches kept after a timeout."""
 
     async def catch_up(self, queues: Collection[str]) -> None:
-        """Wait until this server knows of every consumer timeout so far in these queues."""
+        """Wait until this server has learnt of any consumer timeouts that have hit these queues."""
 
     def review(self) -> None:
         """Reconsider the redeliveries that are held back, because a report may have changed."""
@@ -167,7 +169,10 @@ class ServerClaims:
             del self._open[number]
 
     def settled(self, keys: Collection[str]) -> None:
-        """Record that batches are settled, although RabbitMQ will redeliver them."""
+        """Record batches that clients have settled, but that RabbitMQ will redeliver anyway.
+
+        The other servers are told too, so that all of them drop those redeliveries.
+        """
         self._remember(keys)
         self._unreported += keys
         del self._unreported[:-_MAX_DONE]

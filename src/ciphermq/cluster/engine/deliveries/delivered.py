@@ -204,7 +204,10 @@ class DeliveredBatches:
     # --- after RabbitMQ's consumer timeout has closed a channel -------------------------------
 
     def keep(self, reader: Acknowledger, on_ack: Callable[[KeptBatch], None]) -> list[KeptBatch]:
-        """Detach a reader's batches from its timed-out channel, and return a stand-in for each."""
+        """Detach a reader's batches from a channel that RabbitMQ's consumer timeout has closed.
+
+        Return a `KeptBatch` for each batch, which receives the batch's ack in place of the channel.
+        """
         kept = []
         for seq in self._by_reader.pop(reader, ()):
             kept.append(batch := KeptBatch(seq, self._origins[seq], on_ack))

@@ -107,8 +107,8 @@ class DeliveryIntake:
             return
         if not order.watched:
             self._hold_until(now + _REORDER_TIMEOUT, reader, order)
-        # The held-back batch uses up prefetch. Raise the prefetch, or its predecessor may never be
-        # delivered.
+        # The batch is held back until its sender's previous batch arrives, and meanwhile uses up
+        # prefetch. Raise the prefetch, or RabbitMQ may never deliver that previous batch.
         reader.adjust()
 
     def _hold_until(self, end: float, reader: QueueReader, order: ArrivalOrder[_Delivered]) -> None:
@@ -134,10 +134,10 @@ class DeliveryIntake:
     async def _wait_for_former_consumer(
         self, reader: QueueReader, order: ArrivalOrder[_Delivered], since: float
     ) -> None:
-        """Extend the wait for a missing batch while RabbitMQ still counts our former consumer.
+        """Keep waiting for a missing batch while RabbitMQ still counts our lost channel's consumer.
 
-        The consumer of our lost channel may have been assigned that batch. If a node hangs while it
-        shuts down, RabbitMQ keeps that node's consumers for many seconds.
+        RabbitMQ may have assigned the missing batch to that consumer, and requeues the batch only
+        when it drops the consumer. That can take many seconds if a node hangs while it shuts down.
         """
         timeout = _POLL_INTERVAL
 

@@ -237,7 +237,7 @@ class Returns:
     # --- prefetched batches that no client holds ----------------------------------------------
 
     def has_waited(self, reader: QueueReader, since: int) -> bool:
-        """Return whether a batch that arrived before `since` is still held by no client."""
+        """Return whether a batch that was prefetched before `since` still waits for a client."""
         origins = (self._store.origin(entry.batch) for entry in ready_entries(reader.queue))
         return any(origin is not None and origin.at_ms < since for origin in origins)
 
@@ -295,8 +295,9 @@ class Returns:
         """Replace a batch in its RabbitMQ queue `name` with a copy that has its current state. With
         `is_delayed`, the copy reaches that queue only when its back-off ends."""
         if (sending := self._sending_back.get(entry)) is not None:
-            # A batch that waits for a retry still looks as if no client held it. So it can be
-            # passed here again while its copy is being published.
+            # A copy is already being published, so wait for that. This can happen to a batch that
+            # is waiting for a retry, because it still looks like a prefetched batch that no client
+            # holds.
             return asyncio.shield(sending)
         bits = entry.ready
         entry.held |= bits  # hide the messages from clients during the publish
@@ -328,8 +329,7 @@ class Returns:
         the queue gets another leader, which may never happen. We can't tell a crash from a lost
         connection, and after a mere lost connection the copies are duplicates.
         """
-        # The consumers of the servers' internal queues are cancelled only at shutdown, so those
-        # queues are skipped.
+        # Skip the servers' internal queues, because their consumers are cancelled only at shutdown.
         if reader.key not in (EXPIRED, DUE):
             self._tasks.track(self._publish_forgotten(reader.name, forgotten))
 

@@ -136,9 +136,10 @@ class ConsumerTimeouts:
             self._tasks.start(self._fetch_again(reader, len(kept)))
 
     async def _fetch_again(self, reader: QueueReader, batches: int) -> None:
-        """Fetch the batches that RabbitMQ has requeued after a timeout, if no consumer will.
+        """Fetch the batches that RabbitMQ has requeued after its consumer timeout.
 
-        The servers remember only for a while which of these batches are settled. A batch that
+        This is for a reader without consumers, which would not get them otherwise. A client may
+        have finished these batches, and the servers remember that only for a while. A batch that
         stayed in the queue for longer would be delivered to a client again.
         """
         with suppress(Refused):
@@ -162,7 +163,10 @@ class ConsumerTimeouts:
         return {each.state.id for each in arrivals}
 
     def let_go(self, reader: QueueReader) -> list[int]:
-        """Give up a closing reader's timed-out batches, and return their sequence numbers."""
+        """Stop tracking the batches that a closing reader has kept after a consumer timeout.
+
+        Return their sequence numbers.
+        """
         return [seq for each in self._kept.pop(reader, ()) for seq in self._store.disown_all(each)]
 
     # --- what RabbitMQ delivers ---------------------------------------------------------------
@@ -172,9 +176,10 @@ class ConsumerTimeouts:
     ) -> bool:
         """Return whether a delivery from `queue` may go to a client now.
 
-        If it may not, this object takes over. It acks a batch that is already settled, links a
-        batch that this reader's client still works on to its redelivery, and holds back any other
-        delivery.
+        If it may not, this object handles the delivery. If the batch is already settled, the
+        delivery is acked. If this reader's client is still working on the batch from before a
+        consumer timeout, the client's ack will apply to the new delivery. Any other delivery is
+        held back.
         """
         # A batch that expires after being requeued arrives in the queue `EXPIRED` without the
         # redelivered flag. So treat every message from that queue as a possible redelivery.
@@ -280,10 +285,10 @@ class ConsumerTimeouts:
         ]
 
     def review(self) -> None:
-        """Reconsider the held-back redeliveries.
+        """Check again the redeliveries that are held back while another client has their batch.
 
-        Acknowledge those whose batch is settled, and pass on those that no other client works on
-        any more.
+        Acknowledge a redelivery if its batch is settled by now. Pass it on if no other client works
+        on the batch any more.
         """
         for reader, arrivals in list(self._parked.items()):
             del self._parked[reader]

@@ -2,13 +2,15 @@
 
 A few wrong PINs lock a token, so a PIN must never be sent to another token. Labels and key ids
 don't identify a token: devices of one make share a label, and every guide suggests the same ids. So
-the caller says which public keys it expects, and each token with the right label or serial number
-is judged by the public keys that it shows before a login:
+the caller lists the keys that it expects, each with its id and its public key's fingerprint. Each
+token with the right label or serial number is judged by the public keys that it shows before a
+login:
 
-    one of those keys               it is the token, or a spare with a copy of the key
-    another key under such an id    it is another token
-    nothing under those ids         its serial number decides, since some tokens hide public keys.
-                                    If none is known, it must show no public keys at all
+- If it shows an expected key, it is the right token, or a spare with a copy of the key.
+- Otherwise, if it shows a different key under an expected id, it is the wrong token.
+- If it shows no key under the expected ids, it may be hiding its public keys, as some tokens do.
+  It is then accepted if it has the known serial number. If no serial number is known, the token is
+  accepted only if it shows no public keys at all.
 
 If a certificate on the token has an expected key, that also proves that it is the right token. But
 a certificate with another key proves nothing, because it may be left over from an earlier key.
@@ -76,11 +78,11 @@ def _search(
     expected: Collection[ExpectedKey],
     enough: Callable[[list[Found]], object] | None = None,
 ) -> list[Found]:
-    """List the module's tokens, and check those that `named` accepts for the `expected` keys.
+    """List the module's tokens, and look for the `expected` keys on those that `named` accepts.
 
-    Some modules notice a newly connected token only when they are reinitialised, which ends all
-    sessions. So if `enough` is given, it is first asked whether the tokens that the module already
-    knows will do. The module is reinitialised only if they won't, or if there is no `enough`.
+    Some modules notice a newly connected token only when they are reinitialised, but reinitialising
+    ends all sessions. To avoid that, pass the function `enough`. It gets the tokens that the module
+    already knows, and if it returns true, the module is not reinitialised.
     """
 
     def judged(token: Any) -> Found:

@@ -259,10 +259,10 @@ class TokenSession:
             return {get(each, Attribute.ID, b"") for each in found}
 
     def _public_elsewhere(self, key_id: bytes) -> PublicKey:
-        """Return a public key from its private key object or from its certificate.
+        """Return the public key for a private key that has no public key object on the token.
 
-        This is for keys that have no public key object on the token. Raises `TokenKeyUnclear` if
-        neither of the other two objects contains the public key.
+        The public key is read from the private key object or from the key's certificate. Raises
+        `TokenKeyUnclear` if neither contains it.
         """
         with self.calling("read"):
             found = self._find_public_elsewhere(key_id)

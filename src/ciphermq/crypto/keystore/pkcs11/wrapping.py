@@ -165,7 +165,8 @@ def seal(
     )
     return msgspec.structs.replace(
         made,
-        # `_bound` returns the associated data. It is private to this module, so we may call it.
+        # The method `_bound` returns the associated data. Calling a private method is fine here,
+        # because its class is defined in this module.
         sealed=AESGCM(key).encrypt(nonce, secret, made._bound()),  # noqa: SLF001
     )
 

@@ -217,8 +217,8 @@ class Checkpointer:
         try:
             await self._synced()
             if (last := self._journal.last_group) is None or last.lsn < lsn:
-                # The disk was full and refused the last records, so the state to be saved never
-                # reached the journal.
+                # The disk is full and has refused the last records. A checkpoint must not contain
+                # state that the journal lacks, so make none now.
                 self.since = lsn
                 return
             for _ in collector.steps():

@@ -79,7 +79,10 @@ class Segments:
         self._journal.release(location)
 
     def lost(self, seq: int, lsn: int) -> None:
-        """Note that a batch's bytes were damaged, and only its metadata record `lsn` is left."""
+        """Note that the batch `seq` has lost its bytes to damage.
+
+        Only its metadata is left, in the journal record `lsn`.
+        """
         self._lost[seq] = lsn
 
     def finished(self, seq: int, location: Location | None) -> None:
@@ -181,8 +184,8 @@ class Compactor:
             self._stopped = True
             _log.error("compaction stopped", error=str(error))
         except Exception:
-            # Without compaction the log only grows, but its messages are safe and are still
-            # delivered.
+            # Stop compacting, but keep the broker running. The log will then keep growing, but its
+            # messages are safe and are still delivered.
             self._stopped = True
             _log.exception("compaction was stopped by an internal error")
             raise

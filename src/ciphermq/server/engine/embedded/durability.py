@@ -55,9 +55,9 @@ class DurabilityWaiters:
             future.set_result(result)
         else:
             waiting = self._waiting
-            # Keep the deque sorted by record number. Waiters normally arrive in that order, but a
-            # duplicate publish waits for the older record of its original. So let such a waiter
-            # wait for the same record as the last waiter.
+            # The deque must stay sorted by record number. Waiters normally arrive in that order,
+            # but a duplicate publish waits for its original's record, which is older. So make it
+            # wait for the newest record in the deque instead.
             if waiting and waiting[-1].lsn > lsn:
                 lsn = waiting[-1].lsn
             waiting.append(Waiter(lsn, seq, future, result))

@@ -131,7 +131,7 @@ class EmbeddedEngine:
 
     @property
     def guarantees(self) -> Guarantees:
-        """The engine's guarantees, which are all of those in `Guarantees`."""
+        """What this engine guarantees: every field of `Guarantees` is True."""
         return _GUARANTEES
 
     async def start(self) -> None:
@@ -240,7 +240,8 @@ class EmbeddedEngine:
             for callback in ready:
                 callback()
         if self._running:
-            if more:  # new batches alone make no space worth compacting
+            # If only batches were written, no space has become free, so skip compaction.
+            if more:
                 self._compactor.consider()
             if self._store.last_lsn - self._checkpointer.since >= self._options.checkpoint:
                 self._checkpointer.consider()
@@ -398,9 +399,8 @@ class EmbeddedEngine:
         else:
             self._published += 1
             payload = parse_queue(header.routing_key)
-            # If the batch is a chunk of a large payload, cache it only if it is one of the first.
-            # The chunks of a longer payload are read much later, and would evict batches that are
-            # read at once.
+            # Cache only the first few chunks of a large payload. A payload with more chunks is
+            # read much later, and caching those would evict batches that are about to be read.
             if payload is None or _is_early(payload[1], header.batch_id):
                 self._payloads.keep(seq, sealed)
         stored = store.waiters.wait(self._loop, lsn, seq=seq, result=Published(duplicate, queues))

@@ -190,9 +190,9 @@ class PageFiles:
             self._freed.append(ref[:2])
 
     def forget_freed(self) -> None:
-        """Drop pages from memory that never reached the disk and are no longer needed.
+        """Drop from memory the pages that were freed before they were written to disk.
 
-        Call this when no checkpoint is being made.
+        A checkpoint may still need such pages, so call this only while none is being made.
         """
         for place in self._freed:
             self._unwritten.pop(place, None)
