@@ -15,8 +15,10 @@ for them.
 
 
 def name_of(ask: Callable[[], tuple[str, int]]) -> Address:
-    """Return the result of `getsockname` or `getpeername`, or `NOWHERE` if the connection has just
-    ended."""
+    """Call `ask`, a socket's `getsockname` or `getpeername`, and return the host and port.
+
+    Return `NOWHERE` if that fails, as it does when the connection has just ended.
+    """
     try:
         return ask()[:2]
     except OSError:

@@ -81,9 +81,9 @@ def as_tables(configuration: Configuration) -> dict[str, Any]:
             del member["name"]
             member.pop("address", None)
     for name, farm in tables.get("farms", {}).items():
-        # msgspec omits a default value only if it is the very same object as the default. Whether
-        # it is can differ between processes, so always write the selector, to get the same output
-        # everywhere.
+        # Always write the farm's selector, so that every process produces the same text. msgspec
+        # omits a value only if it is the very same object as the default, so it could omit the
+        # default selector in one process and write it in another.
         tables["farms"][name] = {"selector": DEFAULT_SELECTOR, **farm}
     for vhost, target in tables.get("maps", {}).items():
         tables["maps"][vhost] = {target["kind"]: target["name"]}

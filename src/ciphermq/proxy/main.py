@@ -48,7 +48,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         # The demo also needs the extension `kombu`: Celery loads it through its entry point, and
         # fails without it.
         _require("ciphermq-proxy demo", *_BUILDS_ON, "kombu")
-        # The demo runs as a separate program, so that the proxy needn't import the whole package.
+        # The demo imports much more of CipherMQ than the proxy needs. So run it as a separate
+        # program, instead of importing it here.
         command = [sys.executable, "-m", "ciphermq.proxy.sealing.demo", *words[1:]]
         os.execv(sys.executable, command)  # noqa: S606 - our own command
     _require("ciphermq-proxy", *_BUILDS_ON)
@@ -344,7 +345,8 @@ def _run(
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGUSR2, signal.SIG_IGN)
     try:
-        with needing("the proxy"):  # --help doesn't need these modules
+        # These modules are imported only now, because --help doesn't need them.
+        with needing("the proxy"):
             import uvloop
 
             from ciphermq.proxy.supervisor.logs import OFF, LogWriter

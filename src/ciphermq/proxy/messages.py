@@ -177,8 +177,9 @@ class Closed(_Message, frozen=True):
 
 
 class Held(_Message, frozen=True):
-    """The worker's number of sessions in each vhost that has a limit. Sent when the limits
-    change.
+    """Report a worker's number of sessions in each vhost that has a connection limit.
+
+    The worker sends this when the limits change.
     """
 
     vhosts: Mapping[str, int]

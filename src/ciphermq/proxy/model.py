@@ -228,7 +228,8 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
     `strict` refuses sessions in virtual hosts without rules, and consumers of queues without a
     rule. `only` names the virtual hosts in which every publish needs a rule, even while they have
     no rules. `clients` names, by virtual host, the certificates that may connect from other
-    machines. `open_headers` stay readable, for exchanges that route by them.
+    machines. `open_headers` names the headers that are also sent unencrypted, for exchanges that
+    route by them.
     """
 
     identity: str = ""

@@ -23,8 +23,8 @@ from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
 _OPTIONS: Final = frozenset({"REQUIRED", "SIGNED", "UNCHANGED", "AGE", "REFUSED", "FROM"})
 """The option keywords of SEAL CONSUME.
 
-If the user leaves out a name in the command, the next option is parsed as that name and has no
-effect. So these words are refused as names.
+If the user leaves out an argument such as the senders, the next keyword is parsed as that argument,
+and its option silently has no effect. So these words are refused as names.
 """
 _DEFAULT_EXCHANGE: Final = frozenset({"amq.default", "(AMQP default)"})
 """The default exchange's name in RabbitMQ's permissions and on its management page."""
@@ -123,9 +123,10 @@ def check_consume_rule(rule: ConsumeRule) -> None:
 
 
 def check_order(rules: Sequence[PublishRule]) -> None:
-    """Raise `ProxyError` if an earlier rule that protects less takes all of a rule's messages.
+    """Raise `ProxyError` if an encrypting rule is hidden by an earlier rule that protects less.
 
-    `rules` are the publish rules of one virtual host, in order.
+    `rules` are the publish rules of one virtual host, in order. The first matching rule applies, so
+    a rule is hidden if an earlier one matches all of its messages.
     """
     earlier: dict[tuple[str, str], PublishRule] = {}
     patterns: list[PublishRule] = []
@@ -149,9 +150,10 @@ def shadows(first: PublishRule, second: PublishRule) -> bool:
     """
     if first.vhost != second.vhost or not matches(first.exchange, second.exchange):
         return False
-    # A "#" in the second rule's routing key stands for any number of words, so only a "#" in the
-    # first rule can cover it. Test that by replacing it with no words, and then with more words
-    # than the first rule's routing key has.
+    # Build sample routing keys from the second rule's pattern, and test whether the first rule
+    # matches them. A "#" stands for any number of words, so only a "#" in the first rule can cover
+    # it. So replace each "#" once with no words, and once with more words than the first rule's
+    # pattern has.
     words = len(first.routing_key.split(".")) + 1
     keys = (
         ".".join(
@@ -168,7 +170,7 @@ def shadows_queues(first: ConsumeRule, second: ConsumeRule) -> bool:
 
 
 def _as_private(first: PublishRule, second: PublishRule) -> bool:
-    """Return whether `first` encrypts its messages, and for no receiver that `second` lacks."""
+    """Return whether `first` encrypts, and only for receivers that `second` has too."""
     return bool(first.receivers) and set(first.receivers) <= set(second.receivers)
 
 

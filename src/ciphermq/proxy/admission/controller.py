@@ -164,9 +164,9 @@ class AdmissionController:
         if asking is None:
             self._uncount_and_tell(number)
         else:
-            # The supervisor has not decided about this session yet, so wait for its answer. If it
-            # refuses the session, it never counts it. Reporting that session's end would then make
-            # the supervisor's count too low.
+            # The supervisor has not yet answered whether this session is within the limits. Report
+            # the session's end only after that answer. The supervisor doesn't count a session that
+            # it refuses, so reporting the end of such a session would make its count too low.
             asking.add_done_callback(partial(self._on_late_answer, number))
 
     async def _authenticate(self, request: ConnectionRequest) -> Admission:

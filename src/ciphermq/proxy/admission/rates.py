@@ -45,7 +45,7 @@ class TokenBucket:
         return -tokens / self.rate if tokens < 0 else 0.0
 
     def is_full(self, now: float) -> bool:
-        """Return whether the bucket is full, so that a new bucket could replace it."""
+        """Return whether the bucket is full. It then equals a new bucket, and can be dropped."""
         return self._fill(now) >= self.rate
 
     @property
@@ -66,7 +66,10 @@ class RateAlarm:
         self._reported = False
 
     def exceeds(self, size: int, now: float) -> bool:
-        """Count received bytes; return whether they are the first to exceed this second's rate."""
+        """Count `size` received bytes; return whether they take this second's total over `rate`.
+
+        The result is true at most once in each second.
+        """
         if now - self._since >= 1.0:
             self._count, self._since, self._reported = 0, now, False
         self._count += size

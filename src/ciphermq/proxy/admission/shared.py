@@ -144,7 +144,8 @@ class SharedHealth(Health):
         self._table = table
         self._events: Counter[str] = Counter()
         self._read: dict[int, tuple[TableReader, int]] = {}
-        """Each other worker's health table, and the table's change counter at the last read."""
+        """For each other worker, its health table and that table's change counter when last read.
+        """
 
     def learn(self, configuration: Configuration, now: float) -> None:
         """Merge the other workers' updates."""

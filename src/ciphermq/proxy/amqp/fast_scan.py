@@ -160,14 +160,15 @@ class FrameShape:
         elif self._stepped > self._pays * len(self._sizes):
             self._many = _messages(*self._heads, frozenset(self._sizes))
             self._stepped = 0
-            # Double the number of messages before the next compilation, so that the regular
-            # expression isn't recompiled all the time if new body sizes keep appearing.
+            # Require twice as many messages before the next compilation. Otherwise the regular
+            # expression would be recompiled all the time if new body sizes keep appearing.
             self._pays *= 2
         return at, frames + 3 * messages
 
     def _step(self, data: Data, at: int, size: int) -> tuple[int, int]:
         """Skip messages one by one; return the new offset and the number of messages."""
-        # At offset 0 the previous frame's end byte, which the check needs, is not in `data`.
+        # Each frame's header is compared together with the previous frame's end byte. At offset 0
+        # that byte is not in `data`, so nothing can be skipped.
         if not at:
             return at, 0
         unpack, bodies, first, second = self._unpack, _BODIES, self._first, self._second

@@ -177,7 +177,8 @@ class Fragmenter:
         length = min(left, self._most)
         out += HEAD.pack(BODY, channel, length)
         self._cut = channel, left - length
-        # The last fragment ends with the original frame's end byte.
+        # Every fragment but the last needs an end byte of our own. For the last fragment, copy one
+        # byte more than its payload: the original frame's end byte.
         self._fragment, self._plain = (length, 0) if left > length else (0, length + 1)
 
 
@@ -252,7 +253,7 @@ class Scanner:
         the bad frame in `data`, or -1 if it began in an earlier chunk.
         """
         at = self._need
-        if at > size:  # the middle of a large frame
+        if at > size:  # the whole chunk lies inside one large frame
             self._need = at - size
             self._rest += size
             return
@@ -390,8 +391,8 @@ class Scanner:
     def _to_method(self, data: bytearray | bytes, at: int, size: int) -> int:
         """Check frames one by one up to the next method frame, and return its offset.
 
-        At offset 0, go on to the following method frame. `FrameShape` needs the previous frame's
-        end byte, which is not in this chunk.
+        At most four frames are checked. A method frame at offset 0 is passed over, because the fast
+        path `FrameShape` must also read the byte before the frame, which is not in this chunk.
         """
         for _ in range(4):
             if size - at < 8 or (at and data[at] == METHOD):

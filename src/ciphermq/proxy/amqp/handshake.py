@@ -137,7 +137,7 @@ TABLE: Final[Mapping[tuple[HandshakeState, ConnectionMethod], HandshakeRule]] = 
     (HandshakeState.OPEN_OK, ConnectionMethod.CLOSE): HandshakeRule(
         HandshakeState.CLOSED, "CloseOk", "the proxy tells the client"
     ),
-    # The proxy has sent Close, in either role.
+    # The next rules apply after the proxy has sent Close, to a client or to a broker.
     (HandshakeState.CLOSING, ConnectionMethod.CLOSE): HandshakeRule(
         HandshakeState.CLOSED, "CloseOk"
     ),

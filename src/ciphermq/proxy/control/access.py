@@ -143,10 +143,10 @@ async def set_tls_file(proxy: ControlledProxy, call: ParsedCommand) -> None:
     if member in ("key_file", "chain_file"):
         before: TlsSettings = getattr(proxy.configuration, side)
         after = replace(before, **{member: path})
-        # Operators renew a working key and certificate one file at a time, so the files briefly
-        # don't match. They also repeat the command to reload a file. So check that the new files
-        # match only if a path has changed, and the old files were incomplete or didn't match
-        # either.
+        # Operators renew a working key and certificate one file at a time, so the two files briefly
+        # don't match, and that must be accepted. So refuse a mismatch only while the pair is being
+        # set up, when the previous files were incomplete or didn't match either. A command that
+        # merely reloads a file from the same path is not checked.
         matters = bool(after.key_file and after.chain_file) and after != before
         if matters and await asyncio.to_thread(_is_mismatched, before):
             await asyncio.to_thread(tls.check_pair, after.chain_file, after.key_file)

@@ -75,7 +75,7 @@ class ControlledProxy(Protocol):
         """
 
     async def sealed(self) -> Mapping[str, Mapping[str, Mapping[str, int]]]:
-        """Return the counts of opened and refused messages, by virtual host and queue."""
+        """Return how many deliveries were decrypted or refused, by virtual host and queue."""
 
     async def restart(self) -> None:
         """Start a new process with the same command line; return when it has replaced this one.
@@ -93,9 +93,9 @@ class CommandReply(NamedTuple):
     """A command's result, as text and as a value for JSON."""
 
     plain: str
-    """The text, as complete lines."""
+    """The answer without ``--json``: lines of text, each ending in a line feed."""
     value: object
-    """The value for ``--json``."""
+    """The answer with ``--json``, before it is encoded."""
 
     def text(self, as_json: bool) -> str:
         return json.dumps(self.value, ensure_ascii=False) + "\n" if as_json else self.plain

@@ -111,13 +111,13 @@ class MoveEnd:
     async def direct_clients(self, vhost: str, proxied: Sequence[Collection[str]]) -> list[Json]:
         """Return the connections that bypass the proxy, except the move's own.
 
-        The proxy adds the property `amqpprox_client` to each client's login, unless that would make
-        the login too long. So `proxied` also lists, for each of the proxy's clients, the addresses
-        by which the broker may know it.
+        The proxy marks each client's login with the property `amqpprox_client`, but omits the mark
+        if the login would become too long. So connections are also recognised by address: `proxied`
+        lists, for each of the proxy's clients, the addresses by which the broker may know it.
 
         A broker without statistics reports only a connection's name, which begins with the peer's
-        address. Behind NAT, no name matches. Then only the numbers can be compared: return all
-        connections if the broker has more than the proxy, and otherwise none.
+        address. Behind NAT, none of those addresses is in `proxied`. In that case, return all
+        connections if the broker has more of them than the proxy has clients, and otherwise none.
         """
         clients = (
             await self.clients(vhost) if self.api.stats_disabled else await self._unmarked(vhost)
@@ -145,9 +145,9 @@ class MoveEnd:
         listed = {} if self.api.stats_disabled else await self.api.connections(vhost)
         found = {each["name"]: each for each in listed}
         users = {self.side.user, *await self.api.permissions(vhost)}
-        # The list of all connections can be some seconds old, but the lists by user are current.
-        # They take one request for each user, so skip them if there are many users and the first
-        # list is available.
+        # The API's list of all connections can be some seconds old, but its lists for single users
+        # are current. Those lists cost one request for each user. So skip them if there are many
+        # users, unless the broker has no list of all connections.
         if self.api.stats_disabled or len(users) <= _FEW_USERS:
             for each in await self.api.tracked(vhost, users):
                 found.setdefault(each["name"], each)

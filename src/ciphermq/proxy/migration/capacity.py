@@ -39,8 +39,8 @@ class QueueCapacity:
         self._most = math.inf if queue.capacity is None else queue.capacity
         self._most_bytes = math.inf if queue.capacity_bytes is None else queue.capacity_bytes
         self._free = self._most - before
-        # If the queue already holds messages, their size is unknown. So assume that no bytes are
-        # free, and count only the bytes of fetched messages as free.
+        # If the target queue already holds messages, their size is unknown. So start with no free
+        # bytes. Each message that the move fetches from the queue then frees its own size.
         self._free_bytes = 0 if before and queue.capacity_bytes is not None else self._most_bytes
         self.window = migration_limits.MOVE_PREFETCH
         """How many messages may be published to the queue and not yet confirmed."""
@@ -86,9 +86,11 @@ class QueueCapacity:
                 before = settled()
                 answer: object = await self._link.call(get, spec.Basic.GetOk, spec.Basic.GetEmpty)
                 if isinstance(answer, spec.Basic.GetEmpty):
-                    # There is nothing to fetch. If every published message had already arrived, the
-                    # queue really is empty, so let the waiting message through: the queue itself
-                    # refuses it if it is too large. Otherwise wait and try again.
+                    # The target queue had no message to fetch. If all published messages had
+                    # already reached it, the queue really is empty. Then let the next message be
+                    # published whatever its size, because the queue itself refuses a message that
+                    # is too large. Otherwise wait for the published messages to arrive, and try
+                    # again.
                     if before:
                         self._free, self._free_bytes = (
                             self._most,

@@ -28,9 +28,9 @@ class Changes(msgspec.Struct, kw_only=True):
     """
 
     there: Instead = msgspec.field(default_factory=dict)
-    """The changed definitions, for the target."""
+    """For each kind and name, the definition that the target gets in place of the source's."""
     here: Instead = msgspec.field(default_factory=dict)
-    """The original definitions, as they are at the source."""
+    """For each kind and name of a changed definition, the original at the source."""
 
     def note(self, kind: str, old: Json, new: Json | None) -> None:
         """Record that `old` is replaced by `new`, or left behind if that is None."""
@@ -77,8 +77,9 @@ def fit(wanted: Definitions, changes: Changes) -> Definitions:
             if instead is None:
                 known.pop(name, None)
             elif former is None or (
-                # If a queue has been redeclared with other properties since the change was
-                # recorded, keep its new definition.
+                # Apply the recorded replacement, unless it is out of date. For example, a queue may
+                # have been redeclared with other properties since, and then keeps its new
+                # definition.
                 name in known and not (kind == "queues" and difference(former, known[name]))
             ):
                 known[name] = instead

@@ -222,7 +222,7 @@ def is_stream(queue: Json) -> bool:
 
 
 def may_shrink(queue: Json) -> bool:
-    """Whether a queue may legitimately hold fewer messages than were published to it."""
+    """Whether a queue's settings let it discard messages, as with a length limit or a TTL."""
     arguments = {name.removeprefix("x-") for name in queue.get("arguments") or {}}
     policy = queue.get("effective_policy_definition") or {}
     return bool(_SHRINKING & (arguments | set(policy)))
@@ -259,9 +259,10 @@ def length_limit(queue: Json, bound: str = "max-length") -> int | None:
 def too_full(queue: Json, ready: int) -> str:
     """Return a description of the problem if the queue is too full to move, or else "".
 
-    The move fills a queue beyond its length limit by fetching messages and requeuing them. So a
-    queue is too full if it exceeds that limit and also drops requeued messages. `ready` excludes
-    unacknowledged messages.
+    A queue can hold more messages than its length limit allows. To reproduce that at the target,
+    the move has to fetch messages and requeue them. So a queue is too full if it exceeds its limit
+    and also drops requeued messages. `ready` is its number of messages, without unacknowledged
+    ones.
     """
     if keeps_requeued(queue):
         return ""

@@ -99,7 +99,9 @@ async def _compare_sizes(
     link = await source.link(vhost)
     try:
         if await takes(link, most + 1) is not None:
-            return  # the source has the same limit or a lower one
+            # The source refuses a message of that size too, so it can't hold one that is too large
+            # for the target.
+            return
     finally:
         await link.close()
     text = (

@@ -99,7 +99,8 @@ def _integers(value: int) -> Iterator[Typed]:
 def _fractions(value: float) -> Iterator[Typed]:
     for kind in _FRACTIONS:
         yield kind, value
-    # RabbitMQ reports a decimal as its number of places, a point, and its digits.
+    # The value may also be an AMQP decimal. RabbitMQ reports a decimal as "PLACES.DIGITS", so 2.314
+    # can mean 314 with two decimal places. JSON has dropped any trailing zeros.
     places, _, digits = repr(value).partition(".")
     if places.isdigit() and digits.isdigit():
         for zeros in range(10 - len(digits)):

@@ -172,7 +172,9 @@ class _Command:
             return await self._new(logins, known)
         if known is None or not known.back:
             raise MoveRefused(f"There is no move of vhost {self._args.vhost!r} to undo")
-        return msgspec.structs.replace(known, step="prepared")  # no message has moved yet
+        # The user repeats `--back` after a move back that didn't take effect. Start that move back
+        # again from its first step.
+        return msgspec.structs.replace(known, step="prepared")
 
     async def _release(self, known: MoveRecord) -> None:
         await self._proxy.unpause(known.vhost)
@@ -191,9 +193,9 @@ class _Command:
     def _logins(self, known: MoveRecord | None) -> list[ManagementLogin]:
         """Return the logins for source and target, from the arguments or the last move's record.
 
-        A move back swaps source and target in its record. But if the user repeats `--back` to
-        continue that move, the options `--source` and `--target` must mean the same as the first
-        time. So they are swapped back here.
+        When `--back` reverses a move, the new record has source and target swapped. If the user
+        repeats `--back` to continue the reversal, the options `--source` and `--target` must still
+        mean the same brokers as before. So the record's sides are swapped back in that case.
         """
         args, found = self._args, []
         sides: list[Side | None] = [None, None]
@@ -231,8 +233,8 @@ class _Command:
     def _changes(self, now: Target, then: Target, known: MoveRecord | None) -> Changes:
         """Return how an earlier move between the same two brokers changed the definitions.
 
-        The changes are reversed if this move goes back, and are the same if it is a retry after an
-        undo or a failure.
+        If this move goes in the opposite direction, the changes are returned reversed. If it
+        retries the earlier move after an undo or a failure, they are returned as they are.
         """
         if known is None:
             return Changes()

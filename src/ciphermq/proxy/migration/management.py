@@ -180,8 +180,9 @@ class Management:
     # --- changing -------------------------------------------------------------------------------
 
     async def make_vhost(self, vhost: str, like: Mapping[str, Any]) -> None:
-        """Create a virtual host with the settings of `like`, which describes a vhost on another
-        broker.
+        """Create a virtual host with the same settings as a vhost on another broker.
+
+        `like` is the management API's description of that other vhost.
         """
         metadata = like.get("metadata") or {}
         body: Json = {"tracing": bool(like.get("tracing"))}

@@ -31,7 +31,10 @@ _FIXED_SIZES: Final = {1 << 12: 1, 1 << 11: 1, 1 << 6: 8}
 """The sizes of delivery mode, priority and timestamp, by their flags."""
 _SIZE: Final = struct.Struct(">Q")
 _WRAPPER_HEADER: Final = b"\x0dciphermq-movex"
-"""The encoded name and field type (bytes) of the header that stores the original properties."""
+"""The start of the header in which a waiting message's original properties are packed.
+
+These bytes encode the header's name, and then its field type ``x`` (a byte array).
+"""
 _WRAPPED_FLAGS: Final = ((1 << 13) | (1 << 12)).to_bytes(2, "big")
 """The flags of a message with headers and a delivery mode."""
 _DURABLE: Final = b"\x02"

@@ -97,7 +97,10 @@ class DrainHelpers:
     cut: Callable[[AmqpClient], Awaitable[None]]
     """Make the target broker close a connection, so that it discards publishes it hasn't read."""
     release: Callable[[str, AmqpClient], Awaitable[None]]
-    """End the consumer that keeps a queue alive, if it would keep messages from this connection."""
+    """End the move's keep-alive consumer of a queue, if it would withhold messages from the move.
+
+    The arguments are the queue's name and the connection that is about to consume the queue.
+    """
     leave: Callable[[str], Awaitable[AmqpClient]] | None = None
     """Connect to the source's temporary virtual host for messages that the target refuses."""
 

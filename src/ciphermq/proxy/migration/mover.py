@@ -93,7 +93,8 @@ class Mover:
         self._expiring: dict[str, float] = {}
         """The queues that expire when unused, with their expiry times in seconds."""
         self._interrupted = False
-        """Whether the user pressed Ctrl-C or sent a signal during steps that finish regardless."""
+        """Whether Ctrl-C or a signal arrived during a step that is finished despite interruptions.
+        """
         self._expiry_at_risk = False
         """Whether an interrupted move could not save the messages of queues that will expire."""
         self._config_file_was_current: bool | None = None
@@ -272,9 +273,10 @@ class Mover:
         await self._recreate_expired()
         before = await count_temporary(self._source, ASIDE, self.vhost)
         if before and self.record.step == "draining":
-            # The messages in the temporary vhost are older than those still in their queues, and
-            # can't be inserted at the head. So move the remaining messages there too, and then put
-            # all of them back in order.
+            # The messages that were set aside in the temporary vhost must return to the head of
+            # their queues, because they are older than the messages still there. AMQP can only
+            # append. So move the remaining messages to the temporary vhost too, and then put all of
+            # them back in order.
             here = await self._source.counts(self.vhost, list(before))
             rest = {name: count for name, count in here.items() if count}
             guard = self._keep_alives[self._source]
@@ -348,7 +350,7 @@ class Mover:
         }
         for each in itertools.chain.from_iterable(listed.values()):
             # A broker reports a new queue's policies late. So if either broker reports an expiry
-            # time for a queue, assume it at both.
+            # time for a queue, assume that the queue expires at both brokers.
             seconds = expires_after(each)
             if seconds is not None:
                 known = self._expiring.get(each["name"], seconds)
@@ -463,8 +465,9 @@ class Mover:
             self.vhost, self._source, self._target, self.record.changes, prune=prune
         )
         if not there:
-            # RabbitMQ gives permissions to the user who creates a vhost. If our user had none at
-            # the source, record that they must be revoked after the move.
+            # RabbitMQ has given our user permissions for the vhost, because that user has just
+            # created it. If the user had none at the source, record that they must be revoked after
+            # the move.
             if not known:
                 self.record.granted.add(self._target.api.url)
                 self._records.write(self.record)

@@ -311,7 +311,10 @@ def _check_expiry(plan: MovePlan, listed: list[Json], options: MoveOptions) -> N
 
 
 def _check_fullness(plan: MovePlan, texts: list[str], options: MoveOptions) -> None:
-    """Add each non-empty text about an overfull queue to the plan, as a note or a problem."""
+    """Add the descriptions of overfull queues in `texts` to the plan, skipping empty ones.
+
+    With `--leave-behind` each becomes a note, and otherwise a problem that prevents the move.
+    """
     for text in filter(None, texts):
         if options.leave_behind:
             plan.notes.append(f"{text}; messages above the limit stay at {plan.source}")

@@ -115,7 +115,8 @@ async def report_while(
                 await report(text)
 
     async def repeat() -> None:
-        with suppress(MoveError):  # an older proxy refuses the command
+        # An older proxy refuses the command that reports progress. Stop reporting then.
+        with suppress(MoveError):
             while not ended.is_set():
                 await tell(progress.now)
                 with suppress(TimeoutError):

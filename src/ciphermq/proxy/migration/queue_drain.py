@@ -162,7 +162,8 @@ class QueueDrain:
             await self._stop()
             raise
         except CipherMQError as error:
-            # Report the first failure. An error on the other connection is only a consequence.
+            # Raise the first error that occurred. If one broker's connection has failed, a later
+            # error on the other connection is only a consequence.
             reason = self._failure or error
             await self._stop()
             raise reason from None
@@ -184,8 +185,8 @@ class QueueDrain:
                 await self._helpers.release(name, self._source)
                 self._source.on_message = self._on_message
             await self._take_all(queue)
-        # It is now safe to go on, because the source has read the last acknowledgement: cancelling
-        # the consumer took a round trip after it.
+        # The source has now read our last acknowledgement, because `_take_all` cancelled the
+        # consumer after it and waited for the answer. So the move's temporary exchange can go.
         if queue.wrap != "on":
             await self._target.call(
                 methods.AmqpDeleteExchange(exchange=exchange_for(name)), spec.Exchange.DeleteOk
@@ -198,8 +199,9 @@ class QueueDrain:
         often. Killing the move would requeue all prefetched messages once more. So prefetch only a
         few messages until all redeliveries have been moved.
         """
-        # If the target refuses a message for the second time, the message stays unacknowledged at
-        # the source. Such messages could use up the prefetch count, so a retry has no limit (0).
+        # `queue.left` means that we are retrying messages that the target has refused before. If it
+        # refuses one again, that message stays unacknowledged at the source. Such messages could
+        # use up the prefetch count, so a retry has no prefetch limit (0).
         most = 0 if queue.left else limits.MOVE_PREFETCH
         await self._consume(queue, _REDELIVERY_PREFETCH if queue.counts_returns else most)
         if queue.counts_returns and not queue.strict:
@@ -310,8 +312,8 @@ class QueueDrain:
     async def _leave(self) -> None:
         """Leave the refused messages at the source, and continue with the following messages."""
         if self._helpers is None or self._open_left is None:
-            # Without a place at the source for refused messages, the refusal has already ended the
-            # move of this queue.
+            # There is no temporary vhost in which to leave refused messages. In that case the
+            # refusal has already stopped the move of this queue, so nothing is left to do.
             return
         name, stays = self._queue.name, self._queue.left
         rest = [each for number, each in self._unconfirmed if number not in self._confirmed]
@@ -510,7 +512,8 @@ class QueueDrain:
             if not message.tag:
                 continue
             last = message.tag
-            # In a retry, acknowledge each message singly. A multiple ack would also cover earlier
+            # `left` means that we are retrying messages that the target has refused before.
+            # Acknowledge each one separately then, because a multiple ack would also cover earlier
             # messages that the target has refused again.
             if self._queue.left:
                 self._source.acknowledge(last, multiple=False)

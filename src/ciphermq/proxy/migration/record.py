@@ -69,7 +69,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     These permissions for the vhost are revoked when the move ends.
     """
     changes: Changes = msgspec.field(default_factory=Changes)
-    """Definitions that are changed for the target, because it refuses the source's."""
+    """The definitions that the move adapts, because the target refuses their original form."""
 
     left: bool = False
     """Whether one broker has refused some messages, so that the other broker still holds them."""
@@ -78,8 +78,10 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     """Whether the move has paused the vhost in the proxy."""
 
     expiring: Json = msgspec.field(default_factory=dict)
-    """The source's definitions of queues that expire when unused. An interrupted move has to
-    recreate them."""
+    """The source's definitions of the queues that expire when unused.
+
+    Those queues may expire while the move is interrupted, and the next attempt must recreate them.
+    """
     consumed: set[str] = msgspec.field(default_factory=set)
     """The queues that had a client's consumer before the move, and expire soon without one."""
 

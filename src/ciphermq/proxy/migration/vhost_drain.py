@@ -103,8 +103,8 @@ async def drain_vhost(
         if not full:
             return moved
         # Begin with auto-delete queues, which exist only while the move's own consumer keeps them
-        # alive. Then take the fullest queue first, because it takes longest and the others can be
-        # moved meanwhile.
+        # alive. Then order the queues from fullest to emptiest. The fullest takes longest, and the
+        # others can be moved at the same time.
         full.sort(key=lambda queue: (not queue["auto_delete"], -counts[queue["name"]]))
         there = {each["name"]: each for each in await target.api.queues(vhost)}
         todo = deque(
@@ -342,9 +342,9 @@ def _from_aside(
     return MovedQueue(
         name,
         wrap="off",
-        # The move normally makes room in a full queue by fetching messages and requeuing them
-        # later. Don't do that while clients are consuming, because they must get the messages in
-        # order.
+        # With a `capacity`, the move makes room in a full target queue by fetching messages and
+        # requeuing them later. Pass None to turn that off while clients are consuming (`live`),
+        # because they would get the messages out of order.
         capacity=None if live else _capacity(queue),
         capacity_bytes=None if live else _capacity(queue, _BYTES),
         quorum_there=_is_quorum(queue),

@@ -363,7 +363,11 @@ class BrokerStream(FrameStream):
         return None
 
     def on_closing(self, number: int, kind: int, payload: bytes) -> None:
-        """Handle a broker's frame on the proxy's own channel, or on one that the proxy closed."""
+        """Handle a frame from the broker on a channel whose frames are not forwarded to the client.
+
+        That is either the channel that the proxy itself uses, or a channel that the proxy has
+        closed.
+        """
         if number == self._channels.own:
             self._refused.receive(kind, payload)
         elif kind == METHOD and payload[:4] == frames.CHANNEL_CLOSE_OK:

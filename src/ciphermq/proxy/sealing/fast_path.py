@@ -154,9 +154,10 @@ class DeliveryFastPath:
         self._sealed = b""
         """The exchange, routing key and properties that were decrypted from the last message."""
         self._before_number = self._behind_number = b""
-        """The encoded properties for the application, before and after the message's number.
+        """The encoded properties for the client, split into the parts around the message's number.
 
-        That number ends the header ``x-ciphermq-id``, and is all that differs between messages.
+        That number is the end of the header ``x-ciphermq-id``. It is the only part of the
+        properties that differs between the messages on this fast path.
         """
         self._content = -1
         """The body size for which the cached frame bytes `_front` and `_middle` were built."""
@@ -254,9 +255,10 @@ class DeliveryFastPath:
         return True
 
     def _make_frames(self, size: int) -> bool:
-        """Cache the output frames for a body of `size` bytes, except for the id's number and body.
+        """Build and cache the constant parts of the frames for delivering a body of `size` bytes.
 
-        Return False if the body is empty or doesn't fit one frame.
+        Only the body, and the number at the end of the message's id, remain to be filled in. Return
+        False if the body is empty or doesn't fit one frame.
         """
         if not 0 < size <= self._frame_max - 8:
             return False

@@ -38,7 +38,7 @@ _HEAD: Final = Struct(">BHI")
 _HEADER: Final = Struct(">BBHIIQ")
 """The previous frame's end byte, followed by a header frame up to its properties."""
 _BODY: Final = Struct(">BBHI")
-"""The previous frame's end byte, followed by the start of a body frame."""
+"""The layout of one frame's end byte, followed by a body frame's type, channel and size."""
 _CLASS_BASIC: Final = 60 << 16
 _HEADER_SIZE: Final = 12
 """The bytes of class, weight and body size, which precede the properties in a content header."""

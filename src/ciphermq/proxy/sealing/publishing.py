@@ -225,7 +225,9 @@ class ClientStream(FrameStream):
 
     def _open(self, number: int, _payload: bytes) -> bytes | None:
         if number in self._channels.broker.closing:
-            raise Wait  # RabbitMQ refuses an Open until it has sent CloseOk for that number
+            # The proxy has closed this channel, and RabbitMQ would refuse to reopen it before
+            # sending its CloseOk.
+            raise Wait
         self._channels.forget(number)
         self._channels.in_use.add(number)
         return None
@@ -252,5 +254,5 @@ class ClientStream(FrameStream):
         elif method == frames.CHANNEL_CLOSE_OK:
             self.closing.discard(number)
             channels.release(number)
-        elif method == frames.CHANNEL_CLOSE:  # both sides have closed it
+        elif method == frames.CHANNEL_CLOSE:  # the client's Close has crossed the proxy's Close
             channels.to_client.append(frames.method(number, frames.CHANNEL_CLOSE_OK))

@@ -45,8 +45,8 @@ class _Copy(NamedTuple):
     queue: str
     """The name of the queue to which the message is copied.
 
-    It is empty if too much memory was in use to keep the message. The delivery is then requeued
-    when its turn comes.
+    It is empty if the waiting copies already used too much memory to keep this message. When this
+    entry is processed, the delivery is then requeued instead of copied.
     """
     properties: bytes = b""
     body: bytes = b""
@@ -75,8 +75,11 @@ class RefusedMessages:
     def put(
         self, channel: SealedChannel, tag: int, queue: str, properties: bytes, body: bytes
     ) -> None:
-        """Publish a copy of a message to `queue`, then acknowledge its delivery `tag`, if it has
-        one."""
+        """Schedule a refused message to be copied to `queue`.
+
+        Once the copy is stored, the original delivery is acknowledged by its `tag`, unless that is
+        0.
+        """
         if len(self._waiting) >= MOST_WAITING:
             text = f"{MOST_WAITING} refused messages wait to be stored: set a prefetch limit"
             self._channels.refuse(channel.number, PRECONDITION_FAILED, text)

@@ -61,9 +61,10 @@ class QueueRule:
         for a queue that RabbitMQ has named, and such a queue ends with its consumer anyway.
         """
         self.blocked: bytes | None = None
-        """The body of a message that a fault of this machine kept from being verified, or None.
+        """The body of a message that could not be verified because of a local fault, or None.
 
-        New consumers of the queue are refused until `try_again` gets past that message.
+        An example of such a fault is a missing private key. New consumers of the queue are refused
+        until `try_again` finds that the fault is gone.
         """
         self.opened = 0
         self.plain = 0
@@ -121,7 +122,9 @@ class VhostRules:
     ) -> None:
         """Use these `publish` and `consume` rules, with the keys from `directory`.
 
-        With `strict`, the rules are applied as `SealingSettings` describes for that setting.
+        With `strict`, consumers of a queue without a rule are refused, and a publish rule may leave
+        messages unencrypted only if it is marked `plain`. A consume rule with `signed` then also
+        refuses messages that are not sealed.
         """
         self.vhost = vhost
         self._strict = strict
@@ -166,9 +169,10 @@ class VhostRules:
         neutral = amqp_format.without_chosen_part(routing_key)
         if found is None or neutral == routing_key or found.routing_key == routing_key:
             return found
-        # The routing key is a queue name or reply address whose end RabbitMQ has generated.
-        # RabbitMQ must not be able to pick an ending that selects another rule, such as one with no
-        # receivers or with different ones.
+        # The routing key is a queue name or reply address whose end RabbitMQ has generated. A
+        # malicious RabbitMQ could choose an ending that matches a different rule, such as one that
+        # doesn't encrypt. So look up the rule again without the generated part, and refuse the
+        # message if the result differs.
         meant = next((one for one in rules if matches_topic(one.routing_key, neutral)), None)
         if meant is not found:
             raise NoPublishRule(

@@ -97,7 +97,7 @@ class FastPath(Protocol):
     """A fast path for messages that resemble the previous ones."""
 
     start: bytes
-    """The bytes with which each matching message begins."""
+    """The first bytes of every message that this fast path can handle."""
 
     def run(self, data: bytes, at: int, size: int, out: list[bytes]) -> int:
         """Handle the messages from `at` on, and append what is sent to `out`. Return the offset of
@@ -126,7 +126,7 @@ class FrameStream(ABC):
         self._held = 0
         """The total body bytes of all incomplete messages."""
         self.closing: set[int] = set()
-        """The channels that the proxy has closed, and for which this stream has sent no CloseOk.
+        """The channels that the proxy has closed, until their CloseOk arrives in this stream.
 
         The proxy's own channel is in this set too, so that its frames are never forwarded.
         """

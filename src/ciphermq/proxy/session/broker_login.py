@@ -199,7 +199,8 @@ class ClientLogin:
 
         Brokers accept 4,096 bytes before the login (RabbitMQ from 4.1 on 8,192, or its configured
         size), and end a connection that sends more. The proxy adds client properties of its own,
-        but omits any that would push the frame's size past a multiple of 4,096.
+        but doesn't know the broker's limit. So it omits any that would push the frame's size past
+        the next multiple of 4,096.
         """
         added = {**self._added, "amqpprox_host": f"(:{self._listen_port}) {_HERE}:{port}"}
         whole = write_start_ok(self._start_ok, added)
@@ -212,8 +213,9 @@ class ClientLogin:
 
 
 def _size_steps(frame: bytes) -> tuple[int, int]:
-    """Return how many multiples of 4,096 bytes the frame exceeds, and the same for its payload.
+    """Return the size of the frame and that of its payload, each in steps of 4,096 bytes.
 
+    Up to 4,096 bytes give 0, up to 8,192 give 1, and so on. The payload counts separately, because
     RabbitMQ applies its size limit to the payload.
     """
     return (len(frame) - 1) // limits.AMQP_FIRST_FRAME, (len(frame) - 9) // limits.AMQP_FIRST_FRAME
@@ -343,8 +345,8 @@ class BrokerHandshake:
         self._answers = make(
             end.fd, BUFFER, limits.AMQP_FIRST_FRAME, steps, self._on_unexpected_read
         )
-        # The accelerator doesn't update the deadline after each step. So set the shortest timeout,
-        # and let `_catch_up` work out the real deadline if that one passes.
+        # The C code that runs the handshake doesn't update the deadline after each step. So use the
+        # shortest of the steps' timeouts. If that expires, `_catch_up` computes the real deadline.
         soonest = min(timeouts.start, timeouts.tune, timeouts.open_ok)
         self._deadline.set(soonest, _AT_START, self._on_shortest_timeout)
         end.on_readable(self._answers)

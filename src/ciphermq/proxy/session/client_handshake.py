@@ -174,7 +174,8 @@ class ClientHandshake:
     def rest(self) -> bytes:
         """Return the bytes that the client sent after its Open.
 
-        The handshake's bytes then no longer count towards the worker's total.
+        This also removes the client's bytes from `HandshakeBytes.total`, the worker's count of the
+        memory that unfinished handshakes use.
         """
         self._uncount()
         return self._handshake.rest()
@@ -250,8 +251,8 @@ class ClientHandshake:
             properties.steps,
             self._on_unexpected_read,
         )
-        # The accelerator doesn't update the deadline after each step. So set the shortest timeout,
-        # and let `catch_up` work out the real deadline if that one passes.
+        # The C code that runs the handshake doesn't update the deadline after each step. So use the
+        # shortest of the steps' timeouts. If that expires, `catch_up` computes the real deadline.
         soonest = min(timeouts.header, timeouts.start_ok, timeouts.tune_ok)
         self._deadline.set(soonest, _AT_HEADER, self._on_shortest_timeout)
         connection.on_readable(self._answers)

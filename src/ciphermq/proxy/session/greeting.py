@@ -64,7 +64,8 @@ class ServerProperties(NamedTuple):
     steps: Steps
     """The handshake for the C accelerator to run with a client that has no certificate.
 
-    Each step is a pair of the bytes to expect and the answer: first Start, then Tune.
+    Each step is a pair: the bytes to expect from the client, and the frame to answer with. The
+    first answer is Start, and the second is Tune.
     """
 
 
@@ -104,7 +105,8 @@ class Greeting:
         """The backends that virtual hosts are mapped to, or None if the list must be recomputed.
 
         The list is computed when a client connects, not at each change, because a configuration may
-        add thousands of virtual hosts at once. The same holds for `properties`.
+        add thousands of virtual hosts at once. The attribute `properties` is computed late for the
+        same reason.
         """
         self._asking: asyncio.Task[None] | None = None
         self._probes: set[asyncio.Task[None]] = set()

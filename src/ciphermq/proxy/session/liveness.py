@@ -24,7 +24,9 @@ _RETRANSMITS, _PROBES = 2, 3
 """Offsets in struct tcp_info (linux/tcp.h) of the count of unacknowledged retransmissions, and of
 unanswered probes and keepalives."""
 _LAST_SENT, _LAST_HEARD = slice(44, 48), slice(56, 60)
-"""Offsets of the milliseconds since data was last sent, and since the last acknowledgement."""
+"""Where struct tcp_info has the milliseconds since data was last sent, and since the peer's last
+TCP acknowledgement.
+"""
 _AT_ONCE: Final = 256
 """How many connections are checked before other tasks may run. That takes about a millisecond."""
 
@@ -36,8 +38,9 @@ def is_unresponsive(sock: socket.socket) -> bool:
     # may get lost.
     if info[_PROBES] > 1:
         return True
-    # A live machine with a full buffer also causes retransmissions: it drops the data, but still
-    # sends an acknowledgement. So check that nothing was heard since the last send.
+    # Retransmissions alone don't prove that the peer is gone. A live machine with a full buffer
+    # drops the data too, but still answers with a TCP acknowledgement. So also check that no
+    # acknowledgement has arrived since the last send.
     sent, heard = (int.from_bytes(info[at], sys.byteorder) for at in (_LAST_SENT, _LAST_HEARD))
     return bool(info[_RETRANSMITS]) and heard > sent
 

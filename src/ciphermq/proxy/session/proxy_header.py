@@ -110,8 +110,10 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 
 
 def _length(held: bytes) -> int:
-    """Return the header's length, or that of its fixed part if the length field hasn't arrived
-    yet."""
+    """Return the length of the version 2 header that begins with the bytes `held`.
+
+    If the length field hasn't arrived yet, return the length of the header's fixed part.
+    """
     if len(held) < _FIXED_2:
         return _FIXED_2
     return _FIXED_2 + int.from_bytes(held[14:16], "big")

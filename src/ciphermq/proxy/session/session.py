@@ -370,8 +370,8 @@ class ProxySession:
         """Do all steps from the client's Open to the first forwarded byte. Raises `Refusal`."""
         context = self._context
         request = client.request(*self.address)
-        # Fetch the current encryption settings now, not when the session was created. Once the
-        # virtual host is known, the worker ends this session if that host's rules change.
+        # Use the worker's current encryption settings, which may have changed since this session
+        # was created. If the vhost's rules change from now on, the worker ends this session.
         sealing = context.admission.sealing
         if sealing is not None:
             sealing.check(self.vhost, self._client, self._listener, client.certificate_name)
@@ -506,7 +506,8 @@ class ProxySession:
         if self._tunnel is not None or (self.phase is Phase.CLOSING and self._how == "graceful"):
             self.cut_off("close_ok")
         elif self.phase is Phase.CLOSING:
-            # A refused client has not closed in time. Its refusal has been logged already.
+            # The proxy has refused this client, and the client has not closed its connection in
+            # time. Log nothing, because the refusal has been logged already.
             self._end(self._how)
         else:
             _log.warning("time-out", session=self.id, client=self.client, waited_for=what)

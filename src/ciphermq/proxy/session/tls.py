@@ -39,8 +39,9 @@ class TlsContexts:
         self._configuration = configuration
         self.former: TlsContexts | None = None
         if former is not None:
-            # If no TLS client has connected since the previous change, that change's files were
-            # never loaded. So fall back on the contexts from before it.
+            # `former` is the fallback while the new certificate and key don't match. But if no TLS
+            # client has connected since the previous change, `former` has never loaded its files.
+            # Then use its own fallback instead.
             former = former.former or former
             self.former = former if former.differs_only_in_certificate(configuration) else None
 

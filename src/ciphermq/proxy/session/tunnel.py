@@ -66,7 +66,7 @@ NO_COUNTS: Final = PumpCounts(0, 0, 0)
 
 
 _LIMITS: Final = limits.AMQP_FRAME, _ANY_SIZE
-"""The size limits for frames and for content headers from a broker."""
+"""The size limits for data from a broker: one for frames in general, one for content headers."""
 
 
 def _ignore(_: Ending) -> None:
@@ -152,7 +152,7 @@ class Tunnel:
         """Start forwarding, beginning with the bytes that either side has already sent."""
         if (
             compiled.relay is not None
-            and self._pumps is None  # nothing, such as a rate limit, has needed Python
+            and self._pumps is None  # no feature, such as a rate limit, has required Python yet
             and to_client == methods.OPEN_OK
             and not to_broker
             and self.client.is_plain()
@@ -193,7 +193,9 @@ class Tunnel:
         if self._relays is None:
             return
         to_broker, to_client = self._relays
-        if size == sent:  # all was sent, and included a Close or CloseOk
+        # The C code has forwarded everything, and reports the read only because it contained a
+        # Close or CloseOk.
+        if size == sent:
             if relay is to_client or to_client.counts()[3]:
                 self._deadline.set(self._close_seconds, "CloseOk")
         elif size > 0:
@@ -402,9 +404,10 @@ class Pump:
         before: PumpCounts = NO_COUNTS,
         header_limit: int = 0,
     ) -> None:
-        """Prepare to forward. `before` holds the traffic counts so far.
+        """Prepare to forward from `source` to `sink`. `before` holds the traffic counts so far.
 
-        `header_limit`, if above the usual frame size, is the size limit for content headers.
+        Content header frames may be as large as `header_limit`, if that exceeds the usual frame
+        size.
         """
         self.source = source
         self.sink = sink
@@ -468,7 +471,8 @@ class Pump:
             return
         self.scanner.scan(BUFFER, size)
         accepted = self.sink.write(VIEW[max(0, sent) : size])
-        # The C code's send failed first, and its errno says more than that of the write above.
+        # If the C code's send has failed, record its error, which is more telling than the error of
+        # the second attempt above.
         if sent < 0:
             self.sink.error = OSError(-sent, os.strerror(-sent))
         if not accepted:
@@ -529,7 +533,9 @@ class Pump:
         if not size:
             if size is not None:
                 self._tunnel.on_eof(self)
-                self.source.pause_reading(WAITING)  # `on_eof` may have left the connection open
+                # Stop reading from the ended stream, because `on_eof` may have left the connection
+                # open.
+                self.source.pause_reading(WAITING)
             return
         self.reads += 1
         self.bytes += size

@@ -184,7 +184,7 @@ class StatTotals(msgspec.Struct):
 
 
 GROUPS: Final = StatTotals.__struct_fields__[1:]
-"""The names of all groups except `overall`."""
+"""The names of the fields of `StatTotals` that hold counts by group: all except `overall`."""
 
 
 def _add(lines: dict[str, Counts], key: str, counts: Counts) -> None:

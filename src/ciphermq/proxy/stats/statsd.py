@@ -119,7 +119,7 @@ class StatsdSender:
             self.lost += len(lines)
             self._log_change("its name is not found in time", place)
         except (OSError, UnicodeError) as error:
-            # UnicodeError means that the name is not valid in DNS.
+            # Resolving the host name raises UnicodeError if the name is not valid in DNS.
             self.lost += len(lines)
             self._log_change(getattr(error, "strerror", None) or str(error), place)
         else:

@@ -37,9 +37,9 @@ def open_sockets(
     try:
         for family, address in _addresses(listener):
             # With SO_REUSEPORT the proxy would silently share the port with another program of the
-            # same user. So bind once without that option, which fails if the port is in use. If the
-            # proxy already listens on the port itself, look for foreign sockets in the kernel's
-            # table instead.
+            # same user. So first bind a test socket without that option, which fails if the port is
+            # in use. That test can't work if the proxy itself already listens on the port. In that
+            # case, search the kernel's socket table for other programs' sockets.
             if not own:
                 _open(family, address, shared=False).close()
             elif _listening(listener.port) - {

@@ -317,9 +317,9 @@ class Supervisor(ControlledProxy):
         if self._replaced:
             cut = _sum(await self._workers.ask_all(lambda _: question, max_wait=max_wait))
             if self._old_process is not None:
-                # This process has been replaced, but the process that it had itself replaced may
-                # still have sessions. The newest process can reach those sessions only through this
-                # one, so stay until they have ended.
+                # After two restarts in a row, there are three processes, and this is the middle
+                # one. The oldest process may still have sessions, which the newest can reach only
+                # through this one. So stay until those sessions have ended.
                 await self._old_process.ended()
         else:
             cut = _sum(await self._ask_all(question, max_wait))

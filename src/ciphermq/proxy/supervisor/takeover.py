@@ -256,8 +256,8 @@ class OldProcess:
     ) -> None:
         """Disconnect the old process's sessions whose encryption rules have changed.
 
-        The old process can't always tell which these are, because it is not sent settings that an
-        older version may not know (see `for_sessions`).
+        The new process has to select these sessions. The old process may run an older version, so
+        it is not sent all encryption settings (see `for_sessions`).
         """
         if asked is not None:
             await asked
