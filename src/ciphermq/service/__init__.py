@@ -1,8 +1,8 @@
-"""`Service`: Inbox, Outbox, receipts, relay and receivers, assembled with every protection on.
+"""`Service`, which combines an Inbox, an Outbox, receipts, a relay and receivers.
 
-``service`` has the public class, and ``handlers`` checks what the application has defined.
-``runner`` starts and watches the parts: the relay, and a ``worker`` for each queue, which makes the
-``handler_calls``. ``HandlerCaller.call`` shows a whole call. ``attempt_counts`` decides whether a
-failing message is retried or rejected. ``database`` is the interface behind which ``sqlite`` and
-``postgres`` differ.
+``service`` has the public class, and ``handlers`` checks the handlers that the application has
+defined. ``runner`` starts and watches the relay, and one ``calls.worker`` for each queue. A worker
+calls its handler through ``calls.handler_calls``, where `HandlerCaller.call` shows a whole call.
+``attempt_counts`` decides whether a failing message is retried or rejected. ``database`` is the
+interface that ``sqlite`` and ``postgres`` implement.
 """

@@ -5,13 +5,14 @@ each copy would have a count of its own. A process can't count them in memory ei
 message may crash the process, and the next attempt may go to another replica. A message that
 succeeds at its first delivery gets no row.
 
-A further copy of a rejected message becomes a dead letter too, without a handler call. Such a copy
-is never just deleted, because the first dead letter may have been purged, or lost in a restore.
-Each dead letter also gets a row of its own, so that the service recognises a redrive when that copy
-returns.
+If the sender resends a message that was already rejected, that copy becomes a dead letter too,
+without a handler call. Such a copy is never just deleted, because the first dead letter may have
+been purged, or lost in a restore. Each dead letter also gets a row of its own, so that the service
+recognises the copy if an operator redrives it.
 
-The row also has the end of a pause that the handler's `backoff` has chosen. The broker's delay is
-not enough: it ends when the broker restarts, and it doesn't apply to the sender's copies.
+If the handler has a `backoff` function, the message's row also stores when the next attempt is due.
+Asking the broker to delay the message is not enough: that delay ends when the broker restarts, and
+it doesn't apply to copies that the sender resends.
 """
 
 from __future__ import annotations
@@ -63,16 +64,18 @@ class _Row(NamedTuple):
     """
     rejected: int = 0
     last_copy: str = ""
-    """The batch id of the copy that was last given to the handler, or that was rejected first."""
+    """A sender may resend a message, and each copy arrives in its own batch. This is the batch id
+    of the copy that was last given to the handler, or of the first copy that was rejected.
+    """
     at_ms: int = 0
-    """When the last call began or ended. After a failure of a handler with a `backoff`, when the
-    pause ends.
+    """When the last call began or ended. If the handler has a `backoff` and has failed, this is
+    instead the time at which the next attempt is due.
     """
 
 
 class CrashIsolation:
-    """Lets a process run only one poison-message candidate at a time: a message that was running
-    during several crashes.
+    """Lets a process run only one poison-message candidate at a time. A candidate is a message
+    whose calls have repeatedly timed out or ended with their process.
 
     Otherwise a slow but harmless message would be retried beside the poison message each time, and
     be rejected with it. The broker isolates such messages only within one queue. This class is
@@ -85,10 +88,10 @@ class CrashIsolation:
         self._until = 0.0
 
     def admits(self, message: Message, timeout: float) -> bool:
-        """Return whether this candidate may run now.
+        """Return whether this message, which is suspected of crashing workers, may run now.
 
-        If so, other candidates must wait until this message is settled, or for `timeout` seconds.
-        The timeout is needed because a receiver that fails leaves its messages unsettled.
+        If so, other suspected messages must wait until this message is settled, or for `timeout`
+        seconds. The timeout is needed because a receiver that fails leaves its messages unsettled.
         """
         with self._lock:
             now = clock.source.monotonic()
@@ -98,8 +101,9 @@ class CrashIsolation:
 
 
 class MessageHistory:
-    """The database operations on a message's attempt counts, for one delivered copy. Each operation
-    needs a transaction of its own.
+    """The database operations that count a message's delivery attempts.
+
+    One object serves one delivery of the message. Each operation needs a transaction of its own.
     """
 
     def __init__(
@@ -110,7 +114,7 @@ class MessageHistory:
         backoff: HandlerBackoff | None = None,
     ) -> None:
         """Create the history. `max_tries` is the queue's current limit on attempts, if known.
-        `backoff` is the handler's, if it has one.
+        `backoff` chooses the pauses between attempts, if the handler has such a function.
         """
         origin = message.origin
         self._message = message
@@ -123,7 +127,9 @@ class MessageHistory:
         """How many calls for this message failed before the current one. `end` sets this."""
 
     def exists(self) -> Operation[bool]:
-        """Return whether the message has a row. This only reads."""
+        """Return whether any attempt has been recorded for the message. This operation writes
+        nothing.
+        """
         return bool((yield Sql(_EXISTS, self._key)))
 
     def begin(self, timeout: float, isolation: CrashIsolation) -> Operation[Settlement | None]:
@@ -149,26 +155,30 @@ class MessageHistory:
         return None
 
     def _default_delay(self, row: _Row, timeout: float, *, is_exhausted: bool) -> float:
-        """Return for how many seconds to release this delivery because of the default pause, or 0
-        if the delivery need not wait.
+        """Return the seconds by which this delivery must be postponed to keep the default pause
+        between attempts, or 0 if the handler may be called now.
         """
         is_other = row.last_copy not in ("", self._copy)
-        # The broker has already delayed the copy whose call has failed.
+        # If this is the same copy of the message whose last call failed, the broker has already
+        # delayed it by the pause.
         if not (is_other or row.unfinished):
             return 0
         pause = backoff(row.failures + row.unfinished)
-        # The other copy's last call may still succeed, so a rejection also waits for that call's
+        # If the last attempt was made with another copy of the message, that call may still be
+        # running, and may succeed. So before we reject the message, we also wait for that call's
         # timeout.
         longest = pause + (timeout if is_exhausted and is_other else 0)
         left = longest - (now_ms() - row.at_ms) / 1000
-        # More than `longest` means that a clock is wrong.
+        # If `left` is more than `longest`, the stored time lies in the future. Then a clock is
+        # wrong, and we don't wait.
         return min(left, pause) if 0 < left <= longest else 0
 
     def end(self, requested: Settlement) -> Operation[Settlement]:
         """Record a call that has ended without a commit, and return how to settle the message."""
         if (row := (yield from self._lock())) is None:
-            # The message was rejected before. But a release may be due to an outage, which must not
-            # make a dead letter. So the copy is only rejected at its next delivery.
+            # Another copy of the message has been rejected, so this copy should be too. But the
+            # caller may be asking for a release because of an outage, which must never make a dead
+            # letter. A released copy is therefore rejected only at its next delivery.
             is_released = requested.action is Disposition.RELEASE
             return requested if is_released else (yield from self._dead_letter(FURTHER_COPY))
         self.earlier_failures = row.failures
@@ -188,12 +198,14 @@ class MessageHistory:
         return settlements.release(pause)
 
     def forget(self) -> Operation[None]:
-        """Delete the row of a message that is done. From now on the Inbox filters its copies."""
+        """Delete the attempt counts of a message that is done. They are no longer needed, because
+        the Inbox drops any later copy as a duplicate.
+        """
         yield Sql(_DELETE, self._key)
 
     def _lock(self) -> Operation[_Row | None]:
-        """Lock and return the message's row, which is created if needed. Return None if this
-        delivery is a further copy of a rejected message.
+        """Lock and return the message's row, which is created if needed. Return None if another
+        copy of the message has been rejected, and this delivery is not a redrive.
         """
         yield Sql(
             "INSERT INTO ciphermq_service_attempts VALUES ($1::text, 0, 0, 0, '', $2::bigint)"
@@ -212,7 +224,8 @@ class MessageHistory:
             yield Sql(_DELETE, self._dead_letter_key)
         if not row.rejected:
             return row
-        # Release 2.0.0b3 stores no row for a dead letter, and names it only in `last_copy`.
+        # A delivery is a redrive if this very copy became a dead letter earlier. Release 2.0.0b3
+        # stored no separate row for a dead letter, and recorded its copy only in `last_copy`.
         is_redriven = was_dead_letter or row.last_copy == self._copy
         return _Row() if is_redriven else None  # a redrive resets the counts
 
@@ -239,8 +252,8 @@ class MessageHistory:
 
 
 def _chosen_delay(row: _Row, timeout: float, chosen: HandlerBackoff) -> float:
-    """Return for how many seconds to release a delivery because of the handler's `backoff`, or 0
-    if the delivery need not wait.
+    """Return the seconds by which a delivery must be postponed to keep the pause that the handler's
+    `backoff` has chosen, or 0 if the handler may be called now.
     """
     if not (row.failures or row.unfinished):
         return 0
@@ -251,8 +264,9 @@ def _chosen_delay(row: _Row, timeout: float, chosen: HandlerBackoff) -> float:
     left = pause - elapsed
     if not 0 < left <= limits.MAX_REQUEUE_DELAY + limits.CLOCK_SKEW:  # or else a clock is wrong
         return 0
-    # The call may still be running in another replica. If it succeeds there, this delivery should
-    # be acked soon, and not after hours.
+    # The unfinished call may still be running in another replica. If it succeeds there, this
+    # delivery is a duplicate, and should be acked soon. So we wait only briefly, and not for a
+    # pause that may take hours.
     if row.unfinished and elapsed < timeout:
         return min(left, limits.NACK_BACKOFF_MAX)
     return min(left, limits.MAX_REQUEUE_DELAY)

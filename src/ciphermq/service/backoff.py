@@ -14,8 +14,10 @@ _log = get_logger("client")
 
 
 class HandlerBackoff:
-    """The `backoff` of one handler. Threads share this object without a lock, since a race only
-    repeats a warning.
+    """Wraps the function that an application has given as a handler's `backoff`, which chooses the
+    pause before each retry.
+
+    Threads share this object without a lock, since a race only repeats a warning.
     """
 
     def __init__(self, function: Callable[[int], Seconds], handler: str) -> None:

@@ -23,22 +23,28 @@ from ciphermq.client.database.operations import Operation, perform, perform_asyn
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES
 
 APPLICATION = ApplicationSide(TABLES)
-"""Begins and ends transactions on the application's connections. It does nothing else, so all
-services can share it.
+"""Begins and ends transactions on the application's connections. This object is used for nothing
+that depends on a particular service, so all services can share it.
 """
 
 Begin = Callable[[Any], AbstractContextManager[object]]
-"""A function that opens a guarded transaction on a connection, without writing an Inbox entry."""
+"""A function that opens a transaction on a connection, and keeps the application from committing it
+early. The transaction records no message in the Inbox.
+"""
 
 
 def begin_in_postgres(connection: object) -> AbstractContextManager[object]:
-    """Open a guarded transaction without an Inbox entry. This is the `Begin` for PostgreSQL."""
+    """Open a PostgreSQL transaction that the application can't commit early, and that records no
+    message in the Inbox.
+    """
     return APPLICATION.transaction(connection, has_entry=False)
 
 
 class BorrowedConnection:
-    """A connection that is handed to the application unwrapped. The transaction and savepoint
-    methods yield it as the application's `db`.
+    """A connection that was borrowed from a pool or an ORM, for a handler or a transaction.
+
+    The transaction and savepoint methods yield the application's `db`. In this base class, `db` is
+    the connection itself. A subclass may yield an ORM's session instead.
     """
 
     def __init__(self, connection: Any, *, is_async: bool = False) -> None:
@@ -54,8 +60,8 @@ class BorrowedConnection:
         return private_attributes.driver_connection(driver.raw())
 
     def check_driver(self) -> None:
-        """Raise `InboxError` if the transaction guard doesn't support this version of the
-        driver.
+        """Raise `InboxError` if we can't hook this version of the database driver. The hooks are
+        needed to stop a handler from committing or rolling back early.
         """
         raw = self.raw()
         guard_hooks.hooks_for(failures.library(raw), type(raw))
@@ -70,8 +76,10 @@ class BorrowedConnection:
 
     @contextmanager
     def part(self) -> Iterator[BorrowedConnection]:
-        """Yield the connection for one of several calls that share a transaction, and reset its
-        options afterwards. The caller must call `committed` on each yielded object.
+        """Yield a `BorrowedConnection` for one of several handler calls that share a transaction.
+
+        Options that the call changes on the connection, such as its row factory, are reset
+        afterwards. After the commit, the caller must call `committed` on each yielded object.
         """
         options = self._options
         yield self
@@ -88,8 +96,8 @@ class BorrowedConnection:
         return [(owner, name, getattr(owner, name)) for name in names if hasattr(owner, name)]
 
     def working(self) -> AbstractContextManager[Any]:
-        """Return a block that yields `db`, inside a transaction that is already open on
-        `connection`.
+        """Return a context manager that yields the application's `db`. A transaction must already
+        be open on `connection`.
         """
         return nullcontext(self.connection)
 
@@ -98,23 +106,27 @@ class BorrowedConnection:
         return nullcontext(self.connection)
 
     def has_hooks(self) -> bool:
-        """Return whether `committed` would run code of the application's."""
+        """Return whether the application has commit hooks or listeners that `committed` would
+        run.
+        """
         return False
 
     def committed(self) -> None:
-        """Run whatever must follow the commit of the transaction around `working`."""
+        """Run the application's commit hooks, if it has any. Call this method after the transaction
+        in which `working` was used has committed.
+        """
 
     async def committed_async(self) -> None:
         """Do what `committed` does, on an asynchronous connection."""
 
     def failed(self) -> None:
-        """Clean up after an error has ended the connection's use. Does nothing after
-        `committed`.
+        """Clean up after an error has rolled the transaction back. This does nothing if `committed`
+        has been called.
         """
 
     @contextmanager
     def transaction(self, begin: Begin = begin_in_postgres) -> Iterator[Any]:
-        """Yield `db` inside a new transaction that writes no Inbox entry."""
+        """Yield `db` inside a new transaction that records no message in the Inbox."""
         with begin(self.connection):
             yield self.connection
 
@@ -141,8 +153,9 @@ class BorrowedDjangoConnection(BorrowedConnection):
     """Django's connection for the current thread."""
 
     _hooks: tuple[object, ...] = ()
-    """The `on_commit` hooks that were added during a `part`. They are taken from Django, which
-    would run them outside of their call's context.
+    """The `on_commit` hooks that one call of a shared transaction has added. We remove them from
+    Django's list and run them ourselves, because Django would run them without that call's context
+    variables.
     """
 
     @contextmanager

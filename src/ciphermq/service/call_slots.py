@@ -1,13 +1,14 @@
-"""Decides how many calls of all handlers may run at a time. Each call needs a connection.
+"""Limits how many handler calls run at a time, because each needs a database connection. A slot is
+the permission to run one call.
 
 Two limits apply. The first keeps a backlog from taking the connections that the application needs:
 a handler without an explicit `concurrency` has one slot of its own, and all such handlers share a
 few spare slots.
 
 The second limit is what the database allows, which is unknown until a login is refused. That limit
-then falls to one less than the calls that are running, so that a connection stays free for other
-work. Later it grows, faster each second, until the next refusal: only a login shows whether the
-database has capacity again.
+then falls to one less than the number of running calls, so that a connection stays free for other
+work. Only a new login can show whether the database has capacity again. So the limit later grows,
+faster each second, until the next refusal.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ SERVICE_FEWER_CALLS: Final = 5.0  # limit
 more again."""
 
 _DOUBLINGS: Final = 20
-"""After this many doublings, the limit is above any `concurrency` and counts as lifted."""
+"""After a refused login, the limit on concurrent calls grows by an amount that doubles each second.
+After this many doublings, the limit is above any `concurrency`, and no longer applies.
+"""
 
 _log = get_logger("client")
 
@@ -54,26 +57,34 @@ def most_calls(concurrencies: Iterable[int | None]) -> int:
 
 
 class HandlerSlots:
-    """Counts the slots that one handler occupies. The lock of `CallSlots` guards the count."""
+    """Counts the running calls of one handler. The lock of `CallSlots` guards the count."""
 
     def __init__(self, *, uses_spare: bool) -> None:
         self.uses_spare = uses_spare
-        """Whether each call beside the handler's first needs a spare slot."""
+        """Whether the handler has no explicit `concurrency`. It may then always run one call, and
+        each further call needs one of the spare slots that all such handlers share.
+        """
         self.running = 0
 
     @property
     def needs_spare(self) -> bool:
-        """Whether one more call would occupy a spare slot."""
+        """Whether one more call of this handler would need one of the slots that handlers without a
+        `concurrency` share.
+        """
         return self.uses_spare and self.running > 0
 
 
 class CallSlots:
-    """Admits calls in the order of their arrival, except that a call which waits for a spare slot
-    holds up no other call. Threads and tasks may share this object."""
+    """Limits the number of concurrent calls across a service's handlers.
+
+    Waiting calls start in the order of their arrival. But a call that waits only because the shared
+    spare slots are all taken doesn't hold up the calls behind it. Threads and tasks may share this
+    object.
+    """
 
     def __init__(self) -> None:
         self.pool_size: Callable[[], float] = lambda: math.inf
-        """Returns the most connections that the application's pool lends."""
+        """Returns the maximum number of connections in the application's pool."""
         self._lock = threading.Lock()
         self._running = 0
         self._spare_in_use = 0
@@ -83,27 +94,37 @@ class CallSlots:
 
     @property
     def limit(self) -> float:
-        """How many concurrent calls the database is estimated to have connections for."""
+        """The estimated number of concurrent calls for which the database has connections. It is
+        infinite unless a login was refused recently.
+        """
         age = clock.source.monotonic() - self._grows_at
         if age > _DOUBLINGS:
             return math.inf
         return self._lowered_to + (0 if age < 0 else 1 << int(age))
 
     def usable(self, handler: HandlerSlots) -> int:
-        """Return how many calls a handler that uses spare slots could run now, at least one."""
+        """Return how many concurrent calls a handler without an explicit `concurrency` could have
+        now, including those that are running. The result is at least 1.
+        """
         with self._lock:
             unused = SERVICE_SPARE_CALLS - self._spare_in_use + (0 if handler.running else 1)
             connections = min(self.limit, self.pool_size()) - self._running
             return max(handler.running + int(min(unused, connections)), 1)
 
     def lower(self) -> bool:
-        """Lower the limit after a refused login. Return False, since that frees no connection."""
+        """Lower the limit on concurrent calls, after the database has refused a login.
+
+        This is a callback for `ConnectionShortage.on_refusal`. It returns False, because it closes
+        no connection.
+        """
         with self._lock:
             self._lower()
         return False
 
     def enter(self, handler: HandlerSlots) -> Future[None] | None:
-        """Take a slot and return None, or return a future that is done once the call has a slot."""
+        """Ask for permission to run a call. Return None if the call may start now, or else a future
+        that is done once it may.
+        """
         with self._lock:
             if self._waiting:
                 self._admit()
@@ -115,7 +136,9 @@ class CallSlots:
             return admission
 
     def leave(self, handler: HandlerSlots, admission: Future[None] | None) -> None:
-        """Free a call's slot, or stop waiting for one. `admission` is what `enter` returned."""
+        """Note that a call has ended, or has stopped waiting to start. `admission` is what `enter`
+        returned for that call.
+        """
         with self._lock:
             if admission is None or admission.done():
                 self._vacate(handler)
@@ -125,8 +148,10 @@ class CallSlots:
                 self._admit()
 
     def leave_refused(self, handler: HandlerSlots) -> bool:
-        """Free the slot of a call whose login was refused. Return whether other calls are running,
-        whose connections that call can wait for."""
+        """Note that a call has ended because the database refused its login, and lower the limit on
+        concurrent calls. Return whether other calls are running, so that the refused call can wait
+        for one of their connections.
+        """
         with self._lock:
             self._vacate(handler)
             has_others = self._running > 0
@@ -135,7 +160,9 @@ class CallSlots:
             return has_others
 
     def admit_waiting(self) -> None:
-        """Admit waiting calls, if the limit has grown since they arrived."""
+        """Let waiting calls start, if the limit on concurrent calls has grown since they
+        arrived.
+        """
         with self._lock:
             self._admit()
 

@@ -44,21 +44,22 @@ class CannotShare(Exception):
 
 
 class SharedTransaction(ABC):
-    """One transaction for the calls of several messages. Its commit marks the first `count`
-    messages as done.
+    """One transaction in which a handler is called for several messages. Its commit records the
+    first `count` of those messages as done.
     """
 
     def __init__(self) -> None:
         self.count = 0
         """How many calls have returned without an error."""
         self.ends_because = ""
-        """Why no further call may join the transaction, or empty if one may. The text is for the
-        log, and names state that a call has left behind.
+        """Why no further call may join the transaction, or empty text if one may. The text is for
+        the log. It names what the last call has left behind that would affect the next, such as an
+        open savepoint.
         """
 
     @abstractmethod
     def call(self) -> AbstractContextManager[Any]:
-        """Return a block that yields the `db` for the next message's call."""
+        """Return a context manager that wraps the next message's call, and yields its `db`."""
 
     @abstractmethod
     def call_async(self) -> AbstractAsyncContextManager[Any]:
@@ -71,7 +72,9 @@ class ServiceDatabase(ABC):
     """
 
     is_local: ClassVar[bool]
-    """Whether only processes on this machine can share the database's Inbox."""
+    """Whether the database is a local file, so that only processes on this machine can share its
+    Inbox.
+    """
 
     orm: object = None
     """The `OrmSource` that provides the connections, or None if the service has no ORM."""
@@ -96,19 +99,21 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def _wake_relay(self) -> None:
-        """Wake the active relay if it is in this process. This doesn't block."""
+        """Wake the relay that sends the Outbox's messages, if it runs in this process. This method
+        doesn't block.
+        """
 
     def enclosing(self, borrowed: object) -> AbstractContextManager[None]:
-        """Return a block in which `Service.transaction` joins the handler's transaction on
-        `borrowed`.
+        """Return a context manager to wrap a handler's call. Inside it, `Service.transaction` opens
+        a savepoint in the handler's transaction on `borrowed`, and not a new transaction.
         """
         outside_writes.watch_django()
         return enclosing.EnclosingTransaction(self, borrowed, self._warned)
 
     @abstractmethod
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
-        """Raise `UsageError` if the database can't provide connections for a handler or an
-        `on_start` function of this kind.
+        """Raise `UsageError` if the database can't serve a handler or an `on_start` function that
+        is async or not as `is_async` says, and has this `concurrency`.
         """
 
     def slots(self, concurrency: int | None) -> int:
@@ -116,8 +121,9 @@ class ServiceDatabase(ABC):
         return 1
 
     def check_login(self, refusal: Exception | None) -> None:  # noqa: B027 - SQLite has no login
-        """Try a new login, and raise if its error shows that waiting won't end the outage.
-        `refusal` is the error with which a call failed to get a connection, if any.
+        """Try a new login during an outage. Raise if it fails in a way that waiting won't cure,
+        such as a wrong password. `refusal` is the error with which a call failed to get a
+        connection, if any.
         """
 
     def check_not_replaced(self) -> None:  # noqa: B027 - PostgreSQL has no file on this machine
@@ -129,8 +135,8 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def pooling(self, size: int) -> AbstractAsyncContextManager[object]:
-        """Return a block that keeps connections for `size` concurrent calls, and closes them at its
-        end.
+        """Return a context manager that keeps a pool of connections for `size` concurrent calls,
+        and closes the connections on exit.
         """
 
     @abstractmethod
@@ -139,21 +145,25 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def update_history(self, operation: Operation[T]) -> T:
-        """Perform an operation of `attempt_counts` in its own transaction. Raises `InboxError`."""
+        """Perform an operation on the table that counts delivery attempts, in a transaction of its
+        own. Raises `InboxError`.
+        """
 
     @abstractmethod
     def inbox(self) -> AbstractContextManager[Any]:
-        """Return a block that yields the Inbox for a receiver in this thread."""
+        """Return a context manager that yields the Inbox for a receiver in this thread."""
 
     def inbox_for_threads(self) -> AbstractContextManager[Any]:
-        """Return a block that yields the Inbox for a handler with `transaction=False`. Any thread
-        may use that Inbox.
+        """Return a context manager that yields the Inbox for a handler with `transaction=False`.
+        Any thread may use that Inbox.
         """
         return self.inbox()
 
     @abstractmethod
     def claims(self) -> ClaimStore:
-        """Return the claims of handlers with `transaction=False`. This opens nothing."""
+        """Return the store for the leases that handlers with `transaction=False` take on their
+        messages. This opens no connection.
+        """
 
     @abstractmethod
     def prune_inbox(self, remember: float) -> AsyncIterator[int]:
@@ -163,8 +173,10 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def handler_transaction(self, inbox: Any, call: HandlerCall) -> AbstractContextManager[Any]:
-        """Return a block that yields `db`, in a transaction that has the Inbox's entry for the
-        call's message. The transaction has been committed if the block ends without an error."""
+        """Return a context manager that yields a handler's `db`, in a transaction that also records
+        the call's message as done in the Inbox. The transaction has been committed if the block
+        ends without an error.
+        """
 
     @abstractmethod
     def handler_transaction_async(
@@ -176,7 +188,9 @@ class ServiceDatabase(ABC):
     def shared_transaction(
         self, inbox: Any, call: HandlerCall
     ) -> AbstractContextManager[SharedTransaction]:
-        """Return the block of one transaction for all of the call's `messages`."""
+        """Return a context manager that opens one transaction for all of the call's `messages`, and
+        yields it as a `SharedTransaction`.
+        """
 
     @abstractmethod
     def shared_transaction_async(
@@ -186,10 +200,10 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def transaction(self, *, alone: bool = False) -> AbstractContextManager[Any]:
-        """Return a block that yields a connection inside a transaction.
+        """Return a context manager that yields a connection inside a new transaction.
 
-        Transactions with `alone` run one at a time, and `Service.transaction` joins them as it
-        joins a handler's transaction.
+        `alone` is for `on_start` functions. Such transactions run one at a time, and a
+        `Service.transaction` inside one becomes a savepoint, as it does inside a handler.
         """
 
     @abstractmethod
@@ -198,8 +212,8 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def savepoint(self, borrowed: Any) -> AbstractContextManager[Any]:
-        """Return a block that yields a connection inside a savepoint. `borrowed` is the object that
-        was passed to `enclosing`.
+        """Return a context manager that yields a connection inside a savepoint of the handler's
+        transaction. `borrowed` is the object that was passed to `enclosing`.
         """
 
     @abstractmethod
@@ -217,7 +231,10 @@ class ServiceDatabase(ABC):
 
 def claim_outbox(name: str, remedy: str) -> Operation[None]:
     """Record that the Outbox belongs to the service `name`, or raise `UsageError` if it belongs to
-    another. An Outbox has only one active relay, which sends only its own service's messages.
+    another service.
+
+    Two services can't share an Outbox, because only one relay at a time sends from it, and that
+    relay sends only its own service's messages.
     """
     owners = [row[0] for row in (yield Sql("SELECT name FROM ciphermq_outbox_sender"))]
     if not owners:
@@ -232,7 +249,9 @@ def claim_outbox(name: str, remedy: str) -> Operation[None]:
 
 
 class cancellable:  # noqa: N801 - used like a function
-    """A block during which the call's timeout uses `cancel` to end a statement or a task."""
+    """A context manager that registers `cancel` with a call. If the call times out during the
+    block, `cancel` is called to end its running statement or task.
+    """
 
     def __init__(self, call: HandlerCall, cancel: Callable[[], object]) -> None:
         self._call = call
@@ -247,8 +266,9 @@ class cancellable:  # noqa: N801 - used like a function
 
 @contextmanager
 def staying_done(work: TransactionWork, message: Message) -> Iterator[None]:
-    """Log and suppress an error of the block that follows the commit. Such an error must not fail
-    the message, whose effect is already stored."""
+    """Log and suppress an error that the block raises after `work` has committed, for example in a
+    commit hook. Such an error must not fail the message, whose effect is already stored.
+    """
     try:
         yield
     except Exception as error:
@@ -267,8 +287,8 @@ def log_failed_hook(message: Message, error: Exception) -> None:
 
 
 def is_unavailable(error: BaseException) -> bool:
-    """Return whether an error of the Inbox or the Outbox can end without a change to the
-    service.
+    """Return whether an error of the Inbox or the Outbox is an outage that may end by itself, such
+    as a lost connection or a full disk.
     """
     if not isinstance(error, InboxError | StoreError):
         return False

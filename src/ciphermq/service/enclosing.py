@@ -43,14 +43,14 @@ class EnclosingTransaction:
 
     @property
     def is_callers(self) -> bool:
-        """Whether the current thread or task began the transaction. No other may use its
-        connection.
+        """Whether the current thread or task is the one that began the transaction. No other thread
+        or task may use the transaction's connection.
         """
         return self._owner == thread_and_task()
 
     def warn_of_outside_write(self, remedy: str) -> None:
-        """Warn that a handler writes outside its transaction. Each remedy is logged once per
-        run.
+        """Warn that a handler writes outside its transaction. A warning with the same `remedy` is
+        logged only once in each run of the service.
         """
         if remedy not in self._warned:
             self._warned.add(remedy)

@@ -1,4 +1,6 @@
-"""A handler's definition, and the checks that find its mistakes before any message does."""
+"""A handler's definition, and the checks that find mistakes in it before the first message
+arrives.
+"""
 
 from __future__ import annotations
 
@@ -35,8 +37,8 @@ repeated.
 
 
 class ReturnsCoroutine(Exception):
-    """A plain wrapper has returned the coroutine of an `async def` without running it, so the
-    function must be called as an async one.
+    """A decorator's non-async wrapper has returned the coroutine of an `async def` without running
+    it. So the decorated function must be called as an async one.
     """
 
 
@@ -66,7 +68,9 @@ class HandlerDefinition:
 
     @property
     def routes(self) -> list[tuple[str, str]]:
-        """The (exchange, routing key) pairs that a message for this handler may be signed for."""
+        """The (exchange, routing key) pairs through which this handler accepts messages. A sender
+        signs the pair that it sends to, and the receiver compares it with this list.
+        """
         if self.binding is None:
             return [("", self.queue)]
         exchange, key = self.binding
@@ -139,7 +143,7 @@ def define(
 
 
 def _takes_message(function: Callable[..., Any], *, has_transaction: bool) -> bool:
-    """Check the function's parameters, and return whether it takes the message as its last."""
+    """Check a handler's parameters, and return whether the last one is for the `Message`."""
     position = 2 if has_transaction else 1
     counts = _argument_counts(function, (position, position + 1))
     names = _parameter_names(function)
@@ -159,9 +163,9 @@ def _takes_message(function: Callable[..., Any], *, has_transaction: bool) -> bo
         return counts == [position + 1]
     if len(names) <= position or names[position] == "message":
         return len(names) > position
-    # A parameter with a default, or a decorator with `*args`, accepts both counts. The decorator
-    # may pass the message on, or supply that argument itself. So we judge by the parameter's
-    # default and annotation.
+    # The function can be called both with and without the message, because a parameter has a
+    # default or a decorator takes `*args`. Such a decorator may pass the message on, or may supply
+    # that argument itself. So we judge by the parameter's default and annotation.
     last = signatures.parameters(function)[position]
     is_needed = last.default is last.empty and last.kind is last.POSITIONAL_OR_KEYWORD
     is_untyped = last.annotation in (last.empty, Any, "Any")
@@ -258,9 +262,10 @@ def starts_async(function: Callable[..., Any], check: Callable[..., None]) -> bo
     """Return whether to treat `function` as async at its first call. `check` is the database's
     `check_function`.
 
-    A plain wrapper around an `async def` is first called as a plain function, if the database has
-    blocking connections. If that call raises `ReturnsCoroutine`, the wrapper is treated as async
-    from then on.
+    A decorator may put a non-async wrapper around an `async def`, and only a call shows whether
+    that wrapper runs the coroutine or returns it. So the wrapper is first called as a non-async
+    function, if the database has blocking connections. If that call raises `ReturnsCoroutine`, the
+    wrapper is treated as async from then on.
     """
     if not signatures.wraps_async(function):
         return is_async(function)
@@ -272,7 +277,9 @@ def starts_async(function: Callable[..., Any], check: Callable[..., None]) -> bo
 
 
 def check_not_coroutine(function: Callable[..., Any], result: object) -> None:
-    """Raise `ReturnsCoroutine` if a plain wrapper has passed on the coroutine of an `async def`."""
+    """Raise `ReturnsCoroutine` if `function` is a non-async wrapper around an `async def`, and its
+    `result` is the coroutine, which has not run.
+    """
     if isinstance(result, CoroutineType) and signatures.wraps_async(function):
         result.close()
         raise ReturnsCoroutine
@@ -285,7 +292,7 @@ def name_of(function: object) -> str:
 
 @contextmanager
 def naming(function: object) -> Iterator[None]:
-    """Put the function's name before each `UsageError` of the block."""
+    """Prefix the text of any `UsageError` that the block raises with the function's name."""
     try:
         yield
     except UsageError as error:

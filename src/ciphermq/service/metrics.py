@@ -33,8 +33,8 @@ class ServiceMetrics:
     def __init__(self, queues: Iterable[str]) -> None:
         self._lock = threading.Lock()
         self.silent_receivers: Sequence[str] = ()
-        """The receivers that have returned no receipt for their oldest message after two
-        attempts.
+        """The receivers that seem not to answer: their oldest message has been sent at least twice,
+        and still has no receipt.
         """
         self._durations = Histogram(_SECONDS)
         self._counts: dict[str, Counter[tuple[str, ...]]] = {
@@ -59,8 +59,9 @@ class ServiceMetrics:
             self._counts[name][labels] += amount
 
     def count_rejection(self, queue: str, reason: str) -> str:
-        """Count a rejected message, and return the label used. All reasons that handlers choose
-        share one label, because there may be many of them.
+        """Count a rejected message, and return the value of its `reason` label. All reasons that
+        handlers make up themselves get the one value "handler", because there may be any number of
+        them.
         """
         label = reason if reason in _REASONS else _BY_HANDLER
         self.count("rejected_messages", queue, label)

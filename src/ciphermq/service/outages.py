@@ -1,4 +1,4 @@
-"""Decides which errors a service waits out, and retries until they end.
+"""Decides which errors are temporary, and retries a step of the service until they end.
 
 One rule holds for the database and the broker, at the start and later: a service keeps retrying,
 unless the error is known to need an operator and also occurs on a new connection.
@@ -57,15 +57,15 @@ too many connections.
 """
 
 _CONFIRMATION: Final = 300.0
-"""An error that may be one connection's fault counts as permanent if another follows within this
-many seconds.
+"""Some errors look permanent, but may be the fault of one connection, so they are retried once. If
+another such error follows within this many seconds, it counts as permanent.
 """
 
 _log = get_logger("client")
 
 
 def is_temporary(error: Exception) -> bool:
-    """Return whether an error can end without a change to the service."""
+    """Return whether an error may end without anybody changing the service's code or settings."""
     if not isinstance(error, CipherMQError):
         return failures.is_database_failure(error)
     if type(error) is Refused:  # an error code that this version doesn't know
@@ -82,8 +82,9 @@ async def retrying(
 ) -> T:
     """Call `step` until it succeeds, retrying after temporary errors and those listed in `also`.
 
-    With `confirms`, any other error of TLS or of CipherMQ's own SQL is retried once too. Such an
-    error may be the fault of one connection alone, and that connection has been closed.
+    If `confirms` is true, a TLS error or an error in CipherMQ's own SQL is retried once even if it
+    looks permanent. Such an error may be the fault of one connection alone, and that connection has
+    been closed.
     """
     backoff = Backoff()
     logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)

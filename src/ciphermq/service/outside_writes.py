@@ -15,7 +15,9 @@ _WRITE: Final = re.compile(r"\s*(?:insert|update|delete|merge)\b", re.IGNORECASE
 
 
 def watch_django() -> None:
-    """Watch Django's new connections, if the application has imported Django. Idempotent."""
+    """Watch Django's new connections for writes outside a handler's transaction, if the application
+    has imported Django. Idempotent.
+    """
     if "django.db" in sys.modules:
         _watch_django()
 
@@ -27,8 +29,8 @@ def _watch_django() -> None:
 
 def _django_connected(connection: Any, **_: object) -> None:
     if _django_executes not in connection.execute_wrappers:
-        # Insert first, because Django removes the last wrapper when an `execute_wrapper` block
-        # ends.
+        # Insert our wrapper at the front. When an application's `execute_wrapper` block ends,
+        # Django removes the last wrapper in the list, which must not be ours.
         connection.execute_wrappers.insert(0, _django_executes)
 
 
@@ -52,7 +54,9 @@ def _django_executes(
 
 
 def watch_engine(engine: Any) -> None:
-    """Watch the commits of SQLAlchemy's blocking engine. Idempotent."""
+    """Watch a blocking SQLAlchemy engine for commits outside a handler's transaction.
+    Idempotent.
+    """
     event = import_module("sqlalchemy.event")
     if not event.contains(engine, "commit", _engine_commits):
         event.listen(engine, "commit", _engine_commits)

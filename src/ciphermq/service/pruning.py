@@ -1,8 +1,8 @@
 """Deletes the Inbox's old entries in the background, for a service with `remember`.
 
-The handlers' Inboxes are not given `remember`. A prune stores its cut-off time before it deletes
-anything, and every Inbox refuses messages older than that time. So all replicas agree, whatever
-their setting or release.
+The Inboxes that the handlers use don't know the `remember` setting. A prune stores its cut-off time
+in the database before it deletes anything, and every Inbox refuses messages older than that time.
+So all replicas refuse the same messages, whatever their own setting or release.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from ciphermq.errors import CipherMQError, UsageError
 from ciphermq.service.database import ServiceDatabase
 
 _PAUSE: Final = 0.25
-"""The shortest pause between two steps, in seconds. It lets in a writer that waits for SQLite's
-lock, which retries only every 0.1 s.
+"""The shortest pause between two steps of a prune, in seconds. It gives a writer that waits for
+SQLite's lock the chance to get it. Such a writer retries only every 0.1 s.
 """
 _RETRY: Final = 60.0
 

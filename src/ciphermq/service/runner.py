@@ -1,4 +1,6 @@
-"""One run of a service: starts its parts in order, watches them, and ends them in reverse order."""
+"""One run of a service: starts the database, the relay and the workers in order, watches them, and
+ends them in reverse order.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +71,9 @@ class ServiceRunner:
         """
         self._loop = asyncio.get_running_loop()
         self.opened: asyncio.Future[None] = self._loop.create_future()
-        """Done once the application can use the database."""
+        """A future that is done once the tables exist and the `on_start` functions have run, so
+        that the application can use the database.
+        """
         self._isolation = CrashIsolation()
         self._claims = ClaimHolder(database.claims())
         self._claimed_slots = CallSlots()
@@ -119,7 +123,9 @@ class ServiceRunner:
         return self.metrics.page(ready=self.why_not_ready() is None) + outbox
 
     async def run(self, http: str | None) -> None:
-        """Run until `stop`, or raise the error of the first part that fails."""
+        """Run the service until `stop` is called. If one of its tasks fails, such as the relay or a
+        worker, end the others and raise that first error.
+        """
         async with self._stack as stack:
             stack.enter_context(debugger.watching())
             if http is not None:
@@ -136,7 +142,7 @@ class ServiceRunner:
                 await _cancel(supervisor)
         if self._error is not None:
             # Error trackers report the exception that ends a program, including its frames' local
-            # variables.
+            # variables. Those may hold payloads or keys, so we remove them.
             local_variables.remove_from(self._error)
             raise self._error
         _log.info("the service has stopped")
@@ -192,8 +198,8 @@ class ServiceRunner:
             monitor.relay = made = client.relay(OutboxBase(outbox), standby=True)
             await made.run_without_signals()
 
-        # The relay raises an error only after it has persisted over new logins, to the database or
-        # the broker. So the error needs no further confirmation.
+        # The relay already retries on new connections, to the database and to the broker, before it
+        # raises an error. So `retrying` need not try once more to confirm that error.
         relaying = retrying("its Outbox", relay, also=BROKER_LOGIN, confirms=False)
         stack.push_async_callback(_cancel, self._spawn(relaying))
         tasks = {worker: self._spawn(worker.run(client)) for worker in self._workers}

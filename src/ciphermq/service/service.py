@@ -572,8 +572,8 @@ class Service:
     def _running(
         self, where: object, identity: Identity | str | Path | None, url: str | None, **options: Any
     ) -> Iterator[ServiceRunner]:
-        """Yield a new runner, and use its database as the service's during the block. `options` are
-        passed to `connect`.
+        """Yield a new `ServiceRunner`. During the block, the service's sends and transactions use
+        that runner's database. `options` are passed to `connect`.
         """
         self._check_not_running()
         self._hint.note_run()
@@ -605,8 +605,8 @@ class Service:
             )
 
     def _stand_in(self) -> StandIn | None:
-        """Return what replaces the database and the runner under a test's `InlineBroker`, or
-        None.
+        """Return the object that does this service's work while a test has an `InlineBroker` open.
+        Return None if there is none, or if the service is running on a real broker.
         """
         return stand_in.brokers[-1](self) if stand_in.brokers and self._runner is None else None
 
@@ -654,8 +654,8 @@ def encoded_message(
 
 
 def _asks_for_receipt(receipts: object, exchange: object, key: object, topic: object) -> bool:
-    # With a key or a topic, `receipts=False` would not help. The Outbox raises its own error for
-    # those cases.
+    # A `key` or a `topic` can't be combined with an exchange even with `receipts=False`, so the
+    # advice below would be wrong. We leave those cases to the Outbox, which raises its own error.
     if (
         (asks := arguments.flag("receipts", receipts))
         and exchange

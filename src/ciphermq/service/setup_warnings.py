@@ -24,8 +24,8 @@ from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
 
 _FIRST_INTERVAL: Final = 1.0
-"""Seconds between the first checks. They come quickly, while whoever started the service still
-reads its log.
+"""Seconds between the first checks of the set-up. The interval is short at first, so that a warning
+appears while whoever started the service is still reading its log.
 """
 _GROWTH: Final = 1.25
 _LONGEST_INTERVAL: Final = 60.0
@@ -35,8 +35,8 @@ _OLDEST_ROW: Final = (
     f"FROM ciphermq_outbox_waiting WHERE route = r.id AND {in_index('receipts = 1')}"
     " ORDER BY seq LIMIT 1"
 )
-"""SQL for a route's oldest message that awaits a receipt. When no receipts come, only that message
-is resent.
+"""The end of a subquery that finds the oldest message without a receipt for one destination `r` of
+the Outbox. When no receipts come, only that message is resent.
 """
 
 _SILENT_PEERS: Final = (
@@ -44,8 +44,8 @@ _SILENT_PEERS: Final = (
     f" WHERE route = r.id) <= (SELECT sent_ms {_OLDEST_ROW})"
     f" FROM ciphermq_outbox_route r WHERE (SELECT attempts {_OLDEST_ROW}) > 1"
 )
-"""Selects the receivers whose messages were resent, and for each whether the broker has yet to
-confirm the last attempt.
+"""Selects the receivers whose oldest message has been resent. A second column says whether the
+latest resend is still waiting for the broker's confirmation.
 """
 
 _NO_RECEIPTS: Final = (
@@ -93,8 +93,8 @@ async def keep_advising(
     while True:
         with suppress(CipherMQError):  # the relay and the receivers log their errors
             rows = await in_thread(database.read, query(_SILENT_PEERS))
-            # An attempt that the broker has not confirmed says nothing about the receiver. So that
-            # receiver's metric keeps its previous value.
+            # If the broker has not confirmed the latest resend, the missing receipt says nothing
+            # about the receiver. So that receiver's metric keeps its previous value.
             silent = {peer for peer, is_unconfirmed in rows if not is_unconfirmed}
             earlier = {peer for peer, _ in rows}.intersection(metrics.silent_receivers)
             metrics.silent_receivers = sorted(silent | earlier)

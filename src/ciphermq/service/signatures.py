@@ -37,7 +37,9 @@ def takes(function: Function, count: int) -> bool:
 
 
 def parameters(function: Function) -> list[Parameter]:
-    """Return the parameters that a caller's arguments reach."""
+    """Return the parameters that a call of `function` must fit. Decorators whose wrappers take
+    `*args` are skipped.
+    """
     signatures = [_signature(each) for each in _layers(function)]
     deciding = next((each for each in signatures if not _is_open(each)), signatures[-1])
     return list(deciding.parameters.values())
@@ -60,7 +62,7 @@ def is_async(function: Function) -> bool:
 
 
 def wraps_async(function: Function) -> bool:
-    """Return whether `function` is a plain wrapper around an `async def`.
+    """Return whether `function` is a non-async wrapper around an `async def`.
 
     Only a call shows whether such a wrapper runs the coroutine, or returns it.
     """

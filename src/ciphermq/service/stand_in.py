@@ -40,7 +40,8 @@ class StandIn(Protocol):
 
 
 brokers: Final[list[Callable[[Any], StandIn | None]]] = []
-"""A function for each open test broker; the last one applies. It returns a service's stand-in, or
-None if the test uses a real broker. This is not a context variable, because a test's web server has
-threads of its own.
+"""One function for each open test broker, of which only the last is used. The function takes a
+service, and returns the `StandIn` that works in its place, or None if the test uses a real broker.
+
+This list is not a context variable, because a test's web server has threads of its own.
 """

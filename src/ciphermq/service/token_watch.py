@@ -25,7 +25,7 @@ _log = get_logger("client.token")
 
 
 class TokenWatch:
-    """Knows whether the token of a service's client can be used."""
+    """Tracks whether the hardware token that holds a service's private keys can be used."""
 
     def __init__(self, client: Client) -> None:
         self._identity = client.identity

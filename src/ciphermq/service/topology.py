@@ -48,8 +48,8 @@ _log = get_logger("client")
 
 @asynccontextmanager
 async def declared(client: Client, handler: HandlerDefinition) -> AsyncIterator[None]:
-    """Declare the handler's queue and binding, and have the client keep them declared during the
-    block.
+    """Declare the handler's queue and binding. During the block, the client declares them again if
+    the broker loses them.
 
     Raises `NotFound` if the block fails because the queue is gone, so that the caller can retry.
     """
@@ -78,7 +78,9 @@ async def declared(client: Client, handler: HandlerDefinition) -> AsyncIterator[
 
 
 class _Holder:
-    """A token that identifies one block of `declared` to the client's topology."""
+    """A unique object that stands for one `declared` block. The client keeps the block's queue and
+    binding declared until this object is released.
+    """
 
 
 def _own_binding(client: Client, handler: HandlerDefinition) -> tuple[str, str] | None:
@@ -109,7 +111,8 @@ async def check_bindings(client: Client, handlers: Sequence[HandlerDefinition]) 
         (it["exchange"], it["queue"], it["routing_key"]) async for it in client.rows("bindings")
     ]
     for exchange, queue, key in found:
-        # A queue without a handler may be read by another program of this identity.
+        # If a queue has no handler in this service but has consumers, another program with the same
+        # identity reads it. We don't warn of that queue's bindings.
         is_ours = queue in consumers and (queue in wanted or not consumers[queue])
         if is_ours and wanted.get(queue) != (exchange, key):
             _log.warning(_UNWANTED, command=_command("unbind", exchange, queue, key))

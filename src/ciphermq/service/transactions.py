@@ -25,13 +25,13 @@ class TransactionSource(Protocol):
     """The methods of `ServiceDatabase` that begin a transaction or a savepoint."""
 
     def transaction(self) -> AbstractContextManager[Any]:
-        """Return a block that yields a connection inside a transaction."""
+        """Return a context manager that yields a connection inside a new transaction."""
 
     def transaction_async(self) -> AbstractAsyncContextManager[Any]:
         """Do what `transaction` does, on an asynchronous connection."""
 
     def savepoint(self, borrowed: Any) -> AbstractContextManager[Any]:
-        """Return a block that yields a connection inside a savepoint of the enclosing
+        """Return a context manager that yields a connection inside a savepoint of the handler's
         transaction.
         """
 

@@ -23,12 +23,16 @@ F = TypeVar("F", bound=Callable[..., _Send])
 
 
 class _AsyncWork:
-    """The block of `requiring_await`, and the asynchronous work that was given its `db`."""
+    """The context manager that `requiring_await` returns. It tracks the coroutines that were given
+    its `db`, and raises on exit if one of them was never awaited.
+    """
 
     def __init__(self, db: object) -> None:
         self.sends: list[_Send] = []
         self.dropped = ""
-        """The name of a coroutine that had the block's `db`, and was deleted before it ran."""
+        """The name of a coroutine that was given this `db` and was garbage-collected without being
+        awaited, or empty text.
+        """
         self._key = _key(db)
 
     def __enter__(self) -> None:
@@ -54,14 +58,14 @@ class _AsyncWork:
 
 
 _blocks: dict[int, _AsyncWork] = {}
-"""The open blocks, by the `_key` of their connection. A context variable wouldn't work, because a
-framework may enter and leave a block in different contexts.
+"""The open `requiring_await` blocks, by the `_key` of their connection. A context variable wouldn't
+work, because a framework may enter and leave a block in different contexts.
 """
 
 
 def watched(method: F) -> F:
-    """Decorate an async send method, so that the `requiring_await` block of its `db` knows each
-    call.
+    """Decorate an async send method, so that each of its coroutines is registered with the
+    `requiring_await` block of its `db`. That block then notices a missing `await`.
     """
 
     @wraps(method)
@@ -77,8 +81,8 @@ def watched(method: F) -> F:
 
 
 def requiring_await(db: object) -> AbstractContextManager[None]:
-    """Return a block that raises `UsageError` at its end unless each coroutine that was given `db`
-    has run. The block checks nothing if `db` is None, as for a handler with `transaction=False`.
+    """Return a context manager that raises `UsageError` on exit if a coroutine that was given `db`
+    was never awaited. It checks nothing if `db` is None, as for a handler with `transaction=False`.
     """
     if db is None:
         return nullcontext()
@@ -112,7 +116,9 @@ def is_of_database(value: object) -> bool:
 
 
 def _block_of(value: Any) -> _AsyncWork | None:
-    """Return the open block of a connection or of a cursor's connection, or None."""
+    """Return the open `requiring_await` block for a connection or for a cursor's connection, or
+    None.
+    """
     return _blocks.get(_key(value)) or _blocks.get(_key(getattr(value, "connection", None)))
 
 

@@ -170,7 +170,7 @@ class OwnConnection:
 
     @property
     def has_connected(self) -> bool:
-        """Whether the address is known to lead to a database."""
+        """Whether a login has succeeded, which shows that the address leads to a database."""
         session = self._session
         return session is not None and session.has_connected
 

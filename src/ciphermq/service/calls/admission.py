@@ -1,5 +1,5 @@
-"""Makes a handler call wait until it has a slot. That wait doesn't count towards the handler's
-timeout.
+"""Makes a handler call wait until the service's limit on concurrent calls lets it start. That wait
+doesn't count towards the handler's timeout.
 """
 
 from __future__ import annotations
@@ -16,29 +16,34 @@ from ciphermq.errors import Requeue
 from ciphermq.service.call_slots import CallSlots, HandlerSlots, NoConnection
 
 _POLL: Final = 0.25
-"""How often a waiting call checks whether the limit has grown or it should stop waiting, in
-seconds.
+"""Seconds between a waiting call's checks of whether it may start now, or should give up
+waiting.
 """
 
 
 class Recalled(Exception):
-    """A call has stopped waiting for a slot, because rebalancing passes its message to another
-    consumer.
+    """A call has given up waiting to start, because its message is to be requeued for another
+    consumer of the queue.
     """
 
 
 class CallAdmission:
-    """One handler's access to the service's slots. Threads may share this object."""
+    """What one handler's calls need in order to wait for permission to start: the service's
+    `CallSlots`, and the handler's own count of running calls. Threads may share this object.
+    """
 
     def __init__(self, slots: CallSlots, *, uses_spare: bool) -> None:
         self.is_stopping = False
-        """Whether the service is stopping, so that calls must no longer wait for a slot."""
+        """Whether the service is stopping, so that calls which have not started must give up
+        waiting.
+        """
         self.slots = slots
         self.handler = HandlerSlots(uses_spare=uses_spare)
 
 
 class CallSlot:
-    """The block in which a call has a slot, for `with` or `async with`.
+    """A context manager that waits until a call may start, and counts the call as running until the
+    block ends. It works with `with` and with `async with`.
 
     Entering the block raises `Requeue` if the service stops during the wait, and `Recalled` if
     another consumer is to get the message.

@@ -1,4 +1,6 @@
-"""Lets blocking receivers in threads use an async client, so that a service has one connection."""
+"""Lets blocking receivers in threads use the service's async client, so that the service needs only
+one connection to the broker.
+"""
 
 from __future__ import annotations
 
@@ -51,8 +53,8 @@ class BorrowedLoop(Loop):
             raise
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        # We wait on `threads.Event` instead of the future, because the simulation can replace that
-        # wait.
+        # We wait on a `threads.Event` instead of the future, because the deterministic simulation
+        # in our tests can replace that kind of wait.
         future, done = self.start(work), threads.Event()
         future.add_done_callback(lambda _: done.set())
         done.wait()

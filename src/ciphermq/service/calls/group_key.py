@@ -1,4 +1,4 @@
-"""Watches that a service has the key of a group whose queue it consumes.
+"""Checks that a service has the decryption key of each group whose queue it consumes.
 
 The broker admits every member to the queue, even a member to which the owner has not given the key
 yet.
@@ -25,8 +25,10 @@ _log = get_logger("client")
 
 
 class GroupKeyWatch:
-    """Keeps fetching the group's record while the key is missing. Waiting for a batch to trigger
-    the fetch is not enough, since other members may take all batches.
+    """Fetches the group's key record again and again while the service lacks the group's key.
+
+    An arriving batch would trigger that fetch too. But we can't wait for one, because the group's
+    other members may take all batches.
     """
 
     def __init__(self, client: Client, group: str, is_admitted: Callable[[], bool]) -> None:
@@ -36,8 +38,8 @@ class GroupKeyWatch:
         self._is_admitted = is_admitted
 
     def why_missing(self) -> str | None:
-        """Return the reason if the service lacks the key, or None if it has it. Any thread may call
-        this.
+        """Return a reason for the readiness probe if the service lacks the group's key, or None if
+        it has the key. Any thread may call this method.
         """
         if self._group in self._keys.opened:
             return None
@@ -45,8 +47,9 @@ class GroupKeyWatch:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Watch the key in a background task during the block."""
-        # Check the key anew, because the service may have been removed from the group meanwhile.
+        """Check for the group's key in a background task during the block."""
+        # Forget that we have the group's key, so that it is checked again. The service may have
+        # been removed from the group since the last check.
         self._keys.opened.discard(self._group)
         task = asyncio.create_task(restarting(self._watch))
         try:
@@ -66,8 +69,9 @@ class GroupKeyWatch:
                 reason = await self._keys.refresh(self._group) or self._advice()
             except CipherMQError as error:
                 reason = str(error)
-            # Adding a member publishes two records, and one attempt may fall between them. So we
-            # log only after the backoff has grown.
+            # When the owner adds a member, it publishes two records, and our fetch may fall between
+            # them. To avoid a needless warning in that case, we log only once the retry delay has
+            # grown.
             await asyncio.sleep(pause := backoff.next())
             if pause >= _POLL and reason != logged and self.why_missing() and self._is_admitted():
                 logged = reason

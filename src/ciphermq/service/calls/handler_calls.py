@@ -1,4 +1,4 @@
-"""Makes one call of a service's handler, from its admission to the settlement of its message.
+"""Makes one call of a service's handler, and decides whether to ack, release or reject.
 
 `HandlerCaller.call` shows the whole call, and `call_async` is its asynchronous variant. Recording
 an attempt in the database blocks, so an async call does that in a thread. A call returns a
@@ -54,8 +54,8 @@ from ciphermq.service.typed.decoding import describe_invalid
 from ciphermq.service.unawaited import requiring_await
 
 _RESUMING: Final = 2.0
-"""Seconds after a pause within which the paused message is redelivered, unless another replica has
-taken it.
+"""When a pause for an outage ends, the message that caused it is redelivered within this many
+seconds, unless another replica has taken it. The handler counts as paused for that long too.
 """
 
 _NO_SPAN: Final = nullcontext()
@@ -64,15 +64,15 @@ _log = get_logger("client")
 
 
 class CallSource(NamedTuple):
-    """What the calls of one receiver share."""
+    """The Inbox and the queue's limit on attempts, which all calls of one receiver use."""
 
     inbox: InboxBase
     max_tries: QueueLimit
 
 
 class RollBack(Exception):
-    """Rolls a transaction back without an error of the handler, as when the message has a
-    `requested_settlement`.
+    """Raised to roll a handler's transaction back although the handler has not failed, for example
+    because it has nacked or rejected its message.
     """
 
 
@@ -90,7 +90,9 @@ class HandlerCaller(Settler):
         super().__init__()
         self.admission = CallAdmission(database.call_slots, uses_spare=handler.concurrency is None)
         self.on_coroutine: Callable[[], None] = lambda: None
-        """Called, in the call's thread, when a handler that looked plain turns out to be async."""
+        """Called, in the call's thread, when a handler that is not an `async def` returns a
+        coroutine, and so turns out to be async.
+        """
         self._handler = handler
         self._handler_name = handler.name
         self._database = database
@@ -98,22 +100,25 @@ class HandlerCaller(Settler):
         self._isolation = isolation
         self._on_error = on_error
         self._database_failed = False
-        """Whether a call has met the database's outage, and no transaction has begun since."""
+        """Whether a call has found the database unavailable, and no call has begun a transaction
+        since.
+        """
         self._paused_until = -math.inf
 
     # --- a whole call ---------------------------------------------------------------------------
 
     def call(self, source: CallSource, call: HandlerCall) -> Settlement:
-        """Handle a message with a plain function, and return the message's settlement."""
+        """Handle a message with a non-async handler, and return the message's settlement."""
         message = HandlerMessage(call.message, is_async=False)
         has_history = may_have_history(message)
-        # 1. Wait for a slot.
+        # 1. Wait until the service's limit on concurrent calls allows this one.
         with CallSlot(self.admission, call):
             # 2. A message that has been delivered before may have no attempt left.
             if has_history and (instead := self._record_start(source, message)) is not None:
                 return instead
             try:
-                # 3. Begin a transaction with the Inbox's entry, run the handler, and commit.
+                # 3. Begin a transaction that records the message as done in the Inbox, run the
+                # handler, and commit.
                 with (
                     MeasuredCall(call, self._metrics) as measured,
                     span_of(message),
@@ -128,7 +133,7 @@ class HandlerCaller(Settler):
                 self._count_committed(measured.seconds)
                 if has_history:
                     self._forget_history(message)
-        # 5. The outcome is durable, so the handler's replies may leave.
+        # 5. The outcome is now stored, so the replies that the handler has made can be sent.
         message.send_replies(settlement)
         return settlement
 
@@ -156,7 +161,7 @@ class HandlerCaller(Settler):
         return settlement
 
     def _count_committed(self, seconds: float) -> None:
-        """Count a message whose transaction has been committed after `seconds`."""
+        """Update the metrics for a message that was handled. Its call took `seconds`."""
         self._metrics.count("handled_messages", self._handler.queue)
 
     # --- a call that can't be made --------------------------------------------------------------
@@ -164,8 +169,9 @@ class HandlerCaller(Settler):
     def dispatch(self, source: CallSource, call: HandlerCall) -> Settlement:
         """Run `call` for the receiver's worker, and deal with a missing connection or an outage.
 
-        A call that gets no connection is repeated while other calls have connections. Otherwise the
-        database is unavailable, and a new login decides between a pause and the service's end.
+        A call that gets no connection is repeated as long as other calls have connections that it
+        can wait for. Otherwise the database is unavailable. We then try a new login, whose result
+        decides whether the handler pauses or the service ends.
         """
         self._describe(call)
         call.thread = threading.get_ident()
@@ -196,15 +202,16 @@ class HandlerCaller(Settler):
                 await in_thread(self._pause_or_end, call, outage)
 
     def _describe(self, call: HandlerCall) -> None:
-        """Give the call what its transaction needs to know about the handler."""
+        """Copy the handler's name and timeout to the call, where the database code reads them."""
         call.handler_name = self._handler_name
         call.handler_timeout = self._handler.timeout
 
     def _pause_or_end(self, call: HandlerCall, outage: NoConnection | Requeue) -> NoReturn:
-        """Raise `Requeue`, or the error of a new login if that shows that waiting won't help.
+        """Deal with an outage: raise `Requeue` to pause the handler, or raise the error of a new
+        login if that error shows that waiting won't help.
 
-        Call this method outside an `except` block, because an error that has an outage as its
-        context counts as an outage too.
+        Call this method outside an `except` block. Otherwise the login's error would have the
+        outage as its `__context__`, and would be taken for an outage too.
         """
         refusal = outage.error if isinstance(outage, NoConnection) else None
         if (refusal is not None or self._database_failed) and not self.admission.is_stopping:
@@ -224,9 +231,11 @@ class HandlerCaller(Settler):
     # --- what the scheduler asks ----------------------------------------------------------------
 
     def key_of(self, key: Callable[[Any], Hashable], message: Message) -> Hashable:
-        """Return the message's key, or a unique object if decoding or `key` fails. The message's
-        call then meets the same error. It rejects a payload that can't be decoded, and counts an
-        error of `key` as a failed attempt.
+        """Return the message's ordering key.
+
+        If decoding the payload or calling `key` fails, return a unique object instead. The handler
+        call for that message then meets the same error, and deals with it: a payload that can't be
+        decoded is rejected, and an error of `key` counts as a failed attempt.
         """
         try:
             found = key(self._handler.decode(message))
@@ -240,10 +249,14 @@ class HandlerCaller(Settler):
         return cast("Settlement", result)
 
     def timed_out(self, call: HandlerCall) -> Settlement:
-        """Release the message of a call that has timed out. This method runs in the event loop,
-        which can't wait for the database, so only the next delivery can reject the message."""
+        """Release the message of a call that has timed out.
+
+        This method runs in the event loop, so it can't wait for the database, where attempts are
+        counted. A message that has no attempt left is therefore rejected only at its next delivery.
+        """
         message = call.message
-        # if it is committed, the handler is done and only its reply is late
+        # If the transaction has committed, the handler has succeeded, and only sending its reply is
+        # late. That is not a failed attempt.
         if not message.settling.committed & message.bits:
             self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"), message)
             self._metrics.count("failed_attempts", self._handler.queue)
@@ -258,12 +271,15 @@ class HandlerCaller(Settler):
         return settlements.release()
 
     def timeout_start(self, call: HandlerCall) -> float:
-        """See `Settler.timeout_start`. A timeout starts again when a debugger continues."""
+        """See `Settler.timeout_start`. When a debugger resumes the program, the timeout starts
+        again, so that time at a breakpoint doesn't count.
+        """
         return max(call.timeout_start, debugger.resumed_at())
 
     def longest_pause(self) -> float:
-        """Return the longest pause. During an outage, the database is retried as often as the
-        broker would be, so that the pause ends soon after the outage.
+        """Return the upper limit, in seconds, for the handler's pause. During a database outage,
+        the limit is the same as between reconnects to the broker, so that work resumes soon after
+        the outage.
         """
         return limits.RECONNECT_BACKOFF_MAX if self._database_failed else math.inf
 
@@ -277,8 +293,11 @@ class HandlerCaller(Settler):
     # --- inside the transaction -----------------------------------------------------------------
 
     def _decode(self, message: HandlerMessage) -> Any:
-        """Return the decoded payload, or reject the message. Decoding follows the Inbox's entry, so
-        that a duplicate or a reused id is never rejected as an invalid payload."""
+        """Return the decoded payload, or reject the message and raise `RollBack`.
+
+        This runs after the Inbox has checked the message, so that a duplicate or a reused message
+        id is never rejected as an invalid payload.
+        """
         if len(message.payload) > self._handler.max_size:
             message.reject(BatchTooLarge.code)
             raise RollBack
@@ -331,8 +350,9 @@ class HandlerCaller(Settler):
         not be called."""
         database = self._database
         with self._pausing_in_outages():
-            # A broker that has lost its data gets a whole backlog resent. To avoid a write for each
-            # of those messages, we record a resent message only if it has a row.
+            # If the message is not a redelivery, its sender has resent it. After a broker has lost
+            # its data, senders resend a whole backlog. To avoid a write for each of those messages,
+            # we record this attempt only if the message already has recorded attempts.
             if not (
                 message.redelivered or database.update_history(self._history(message).exists())
             ):
@@ -351,8 +371,9 @@ class HandlerCaller(Settler):
     def _record_failure(
         self, source: CallSource, message: HandlerMessage, error: Exception
     ) -> Settlement:
-        """Record a call that has raised `error`, and return the message's settlement. Raises an
-        error that is not the message's fault."""
+        """Record a call that has raised `error`, and return the message's settlement. If the
+        failure is not the message's fault, as in an outage, this method may raise instead.
+        """
         if isinstance(error, ReturnsCoroutine):
             self.on_coroutine()
             self._end_uncounted(message)
@@ -387,8 +408,10 @@ class HandlerCaller(Settler):
     def _end_counted(
         self, source: CallSource, message: HandlerMessage, error: Exception | None
     ) -> Settlement:
-        """Record an attempt that counts. `error` is None if the handler has only asked for a
-        settlement."""
+        """Record a call that has ended without a commit and counts as a delivery attempt, and
+        return the message's settlement. `error` is None if the handler has not raised, but the
+        message was nacked, released or rejected during the call.
+        """
         if error is not None:
             self._on_error(error, message)
         requested = message.requested_settlement or settlements.nack()
@@ -405,7 +428,7 @@ class HandlerCaller(Settler):
                 is_rejected = outcome.action is Disposition.REJECT
                 return outcome
         finally:
-            # the log line of a rejection already has the exception
+            # If the message was rejected, the log line about that already shows the exception.
             if error is not None and not is_rejected:
                 # Error trackers show records of level error. They need only the first failure, not
                 # every retry.
@@ -414,7 +437,8 @@ class HandlerCaller(Settler):
 
     def _end_uncounted(self, message: Message) -> None:
         if may_have_history(message):
-            # If this write fails, the next call that ends corrects the count.
+            # This write takes back the attempt that `_record_start` has counted. If it fails, the
+            # message's next call corrects the count when it ends.
             with suppress(InboxError):
                 self._database.update_history(self._history(message).end(settlements.release()))
 
@@ -432,8 +456,11 @@ class HandlerCaller(Settler):
         outcome: Settlement,
         error: Exception | None = None,
     ) -> Settlement:
-        """Return `outcome`, and count and log it if it is a rejection. But return an ack if the
-        message is done: the answer to a commit may have been lost, or have come too late."""
+        """Return `outcome`, and count and log it if it is a rejection.
+
+        But before a rejection, ask the Inbox whether the message is done after all, and return an
+        ack if so. A commit may have succeeded although its answer was lost or came too late.
+        """
         if outcome.action is not Disposition.REJECT:
             return outcome
         if source.inbox.has_done(message):
@@ -465,8 +492,8 @@ class HandlerCaller(Settler):
 
 
 class MeasuredCall:
-    """Wraps the handler's work and its commit: measures their duration, and marks the call for the
-    check for hung calls.
+    """A context manager around a handler's work and its commit. It measures their duration, and
+    flags the call as working, so that `QueueWorker.check_not_hung` watches it.
     """
 
     def __init__(self, call: HandlerCall, metrics: ServiceMetrics) -> None:
@@ -490,7 +517,9 @@ def _can_wait(call: HandlerCall, outage: NoConnection | Requeue) -> bool:
 
 
 def _stack_of(thread: int) -> str:
-    """Return the functions that a thread is in, beginning with the handler."""
+    """Return a thread's call stack as text for the log, from the handler down to the innermost
+    function.
+    """
     calls: list[str] = []
     frame = sys._current_frames().get(thread)  # noqa: SLF001 - it is documented
     while frame is not None and frame.f_globals is not globals():
@@ -502,7 +531,9 @@ def _stack_of(thread: int) -> str:
 
 
 def may_have_history(message: Message) -> bool:
-    """Return whether this delivery or its sender says that the message was delivered before."""
+    """Return whether the message may have had earlier attempts, because the broker has redelivered
+    it or its sender has resent it.
+    """
     carrier = message.origin.carrier
     return message.redelivered or (carrier is not None and carrier.again)
 
@@ -539,14 +570,18 @@ def _error_type(message: HandlerMessage, error: BaseException) -> str | None:
 
 
 def _is_of_database(outage: Exception, message: HandlerMessage) -> bool:
-    """Return whether an outage is the database's, and not a full Outbox or another system's."""
+    """Return whether an outage is caused by the service's database. Other causes are a full Outbox,
+    an invalid certificate, and a handler that raises `Requeue` because another system is down.
+    """
     if isinstance(outage, ExceptionGroup):
         return any(_is_of_database(each, message) for each in outage.exceptions)
     return not (message.was_handled and isinstance(outage, Requeue | OutboxFull | CertificateError))
 
 
 def _diagnose(inbox: object, error: Exception, message: Message) -> HandlerFailure:
-    """Return what a call's error means. This function may ask the database."""
+    """Classify a call's error: the message's fault, an outage, a conflict, and so on. This function
+    may block to ask the database.
+    """
     if isinstance(error, OutboxFull | CertificateError):  # `send` can't work now
         return HandlerFailure.OUTAGE
     if (failure := handling.failure_of(error)) <= HandlerFailure.OUTAGE:

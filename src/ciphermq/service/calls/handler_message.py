@@ -31,7 +31,9 @@ _log = get_logger("client")
 
 
 class HandlerMessage(Message):
-    """A message as its handler sees it."""
+    """The message that a service's handler gets. Its nack, release, reject and replies take effect
+    only after the call's transaction has ended.
+    """
 
     __slots__ = ("_is_async", "_replies", "_sends_at_once", "requested_settlement", "was_handled")
 
@@ -39,14 +41,16 @@ class HandlerMessage(Message):
         opened = message._messages  # noqa: SLF001
         super().__init__(message.index, opened, message.origin, message.settling)
         self.requested_settlement: Settlement | None = None
-        """The handler's first nack, release or reject."""
+        """The nack, release or reject that the handler has asked for first, or None. The service
+        applies it after the rollback.
+        """
         self.was_handled = False
         """Whether the transaction has begun and the handler has been called."""
         self._is_async = is_async
         self._replies: list[Callable[[], Any]] = []
         self._sends_at_once = False
-        """Whether the held replies were sent. A task of the handler may still reply, and that is
-        sent at once.
+        """Whether the call has ended and its replies have been sent. A task that the handler has
+        started may still reply later, and such a reply is sent at once.
         """
 
     @property
@@ -64,8 +68,8 @@ class HandlerMessage(Message):
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
     ) -> Any:
-        """Hold a reply until the call has ended. Invalid arguments raise now, while the error can
-        still roll the call back.
+        """Keep a reply, to be sent when the call has ended. The arguments are checked now, so that
+        an invalid one raises while the call's transaction can still be rolled back.
         """
         if not self.wants_reply:
             raise UsageError(f"{self!r} is not a request: its sender waits for no reply")
@@ -82,12 +86,14 @@ class HandlerMessage(Message):
         return _HeldReply(reply_id) if self._is_async else reply_id
 
     def _send_late(self, send: Callable[[], Any]) -> Any:
-        """Send a reply that the handler's own thread or task makes after the call has ended."""
+        """Send a reply at once, because a thread or task that the handler has started makes it
+        after the call has ended.
+        """
         return send()
 
     def send_replies(self, outcome: Settlement) -> None:
-        """Send the held replies if the call has committed, or if `outcome` is the handler's own
-        rejection.
+        """Send the replies that the handler has made, if its transaction has committed or if
+        `outcome` is the handler's own rejection. Otherwise the replies are dropped.
         """
         for send in self._due(outcome):
             with self._logging_errors():
@@ -116,8 +122,9 @@ class HandlerMessage(Message):
 
 
 def _encode_reply(payload: Any) -> tuple[bytes, str | None]:
-    """Encode a reply's payload. It may be anything that `Service.send` takes, or any buffer, as
-    outside a service.
+    """Encode a reply's payload. The payload may be anything that `Service.send` accepts. It may
+    also be any object with the buffer protocol, because `Message.reply` accepts those outside a
+    service.
     """
     try:
         data, media_type = encode(payload)
@@ -129,8 +136,8 @@ def _encode_reply(payload: Any) -> tuple[bytes, str | None]:
 
 
 class _HeldReply(Coroutine[None, None, str]):
-    """The awaitable that gives an async handler a reply's id. It can be awaited or made a task, but
-    need not be.
+    """What `reply` returns to an async handler: an awaitable whose result is the reply's id. The
+    handler may await it or wrap it in a task, but the reply is sent even if it does neither.
     """
 
     def __init__(self, reply_id: str) -> None:

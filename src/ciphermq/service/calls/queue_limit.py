@@ -39,8 +39,9 @@ class QueueLimit:
         return self._queue.max_tries
 
     def recent(self) -> int | None:
-        """Return the limit, and ask the broker only if the last answer is old. A restarted broker
-        marks a whole backlog as redelivered, which would cause a request for each message.
+        """Return the queue's `max_tries`, and ask the broker only if its last answer is no longer
+        recent. A restarted broker marks a whole backlog as redelivered, which would otherwise cause
+        a request for each message.
         """
         is_recent = clock.source.monotonic() - self._asked_at < _RECENT
         return self._queue.max_tries if is_recent else self.now()

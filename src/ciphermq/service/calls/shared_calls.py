@@ -1,8 +1,8 @@
 """Calls a handler with `batch` for several messages in one shared transaction.
 
-A failure here never counts against a message. It may come from the sharing itself, and a handler's
-`reject` may depend on writes of earlier calls that are then rolled back. So after a failure the
-scheduler repeats each message in a transaction of its own.
+A failure in a shared transaction never counts as a delivery attempt. The sharing itself may have
+caused the failure, and a handler's `reject` may depend on writes of earlier calls that are then
+rolled back. So after a failure the scheduler repeats each message in a transaction of its own.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ _log = get_logger("client")
 
 
 class SharedTransactionCaller(HandlerCaller):
-    """A caller that can also make a `SharedCall`. The scheduler acks what that call commits."""
+    """A `HandlerCaller` that can also handle several messages in one transaction, a `SharedCall`.
+    The scheduler acks the messages that this transaction commits.
+    """
 
     def call(self, source: CallSource, call: HandlerCall) -> Settlement:
         if not isinstance(call, SharedCall):
@@ -98,7 +100,9 @@ class SharedTransactionCaller(HandlerCaller):
                 await self._handle_async(payload, db, message)
 
     def _decode_quietly(self, message: Message) -> object:
-        """Decode the payload. If that fails, the message's single call will report the error."""
+        """Decode the payload, or raise `RollBack` without logging anything. The message is then
+        retried in a transaction of its own, and that call reports the error.
+        """
         if len(message.payload) > self._handler.max_size:
             raise RollBack
         try:
@@ -116,8 +120,12 @@ class SharedTransactionCaller(HandlerCaller):
 
     @contextmanager
     def _noting_outcome(self, call: SharedCall) -> Iterator[list[HandlerMessage]]:
-        """Yield a list for the handled messages. An error in the block empties the list, marks the
-        call as failed, and is suppressed."""
+        """Wrap a shared transaction, and yield a list to which the caller adds each handled
+        message.
+
+        If the block succeeds, the messages are counted in the metrics. If it raises, the error is
+        suppressed, the list is emptied, and the call is marked as failed.
+        """
         handled: list[HandlerMessage] = []
         began = clock.source.monotonic()
         call.in_transaction = True

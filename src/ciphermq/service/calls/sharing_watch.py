@@ -1,4 +1,6 @@
-"""Logs why a handler with `batch` keeps committing its calls one by one, though nothing fails."""
+"""Warns when a handler's `batch` option has no effect, because its calls keep being committed one
+by one although none fails.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +10,9 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.calls import shared_transactions
 
 _IN_A_ROW: Final = 5
-"""How often a reason must occur in a row before it is logged. A few are normal: the first change of
-a setting ends a transaction, and a handler's first calls are slow.
+"""How many transactions in a row must fail to be shared for the same reason before that reason is
+logged. A few are normal: a shared transaction ends early the first time that a call changes a
+PostgreSQL setting, and a handler's first calls are slow.
 """
 
 _SLOW: Final = "each call takes too long to share its locks: raise `concurrency` instead"
@@ -28,15 +31,17 @@ class SharingWatch:
         self._warned: set[str] = set()
 
     def shared_call_ended(self, calls: int, ends_because: str) -> None:
-        """Note a transaction that was begun for several messages."""
+        """Note the end of a transaction that was begun for several messages. `calls` is how many it
+        has handled, and `ends_because` is why no further call could join, or empty text.
+        """
         if calls > 1:
             self._counts.clear()
         elif ends_because:
             self._count(ends_because)
 
     def single_call_ended(self, seconds: float) -> None:
-        """Note a call that had a transaction of its own. Slow calls are counted, because the
-        scheduler doesn't let them share.
+        """Note a call that had a transaction of its own. A slow call counts towards the warning,
+        because the scheduler doesn't let slow calls share a transaction.
         """
         if seconds > shared_transactions.SHARED_TRANSACTION_TIME:
             self._count(_SLOW)

@@ -1,4 +1,6 @@
-"""Holds the claims of one run of a service, and renews them from a thread."""
+"""Tracks the claims of a running service, and renews them from a thread. A claim is a lease on a
+message whose handler runs without a transaction.
+"""
 
 from __future__ import annotations
 
@@ -20,17 +22,18 @@ SERVICE_CLAIM_RENEWAL: Final = 10.0  # limit
 """How often a worker renews the claims of its running calls."""
 
 _RETRY_PAUSE: Final = 1.0
-"""Seconds between the attempts of a renewal that fails."""
+"""Seconds to wait before trying again when the claims could not be renewed."""
 
 _log = get_logger("client")
 
 
 class ClaimHolder:
-    """Tracks which messages this run of the service is calling a handler for. Threads may share
-    this object.
+    """Tracks the messages that this service is handling without a transaction, and keeps their
+    claims (leases in the database) from expiring. Threads may share this object.
 
-    The renewals have their own thread, so that a blocked event loop costs no claim. That thread
-    runs as long as there are claims, because a call that has timed out can outlast the service.
+    The renewals have their own thread, so that no claim expires while the event loop is blocked.
+    That thread runs as long as there are claims, because a call that has timed out can outlast the
+    service.
     """
 
     def __init__(self, store: ClaimStore) -> None:
@@ -42,8 +45,10 @@ class ClaimHolder:
 
     @contextmanager
     def holding(self, message: Message) -> Iterator[Claim | None]:
-        """Yield a claim on the message, for the caller to take in the `store`, and renew the claim
-        during the block. Yield None if another call in this process has the claim.
+        """Yield a `Claim` for the message, and renew it regularly during the block.
+
+        The claim is not in the database yet: the caller must pass it to `store.take`. Yield None if
+        another call of this service is already handling the message.
         """
         claim = Claim(f"{queue_of(message.origin)} {message.sender} {message.id}", self._id)
         if not self._add(claim):

@@ -1,4 +1,6 @@
-"""The transactions on claims that each kind of database provides."""
+"""The interface for storing claims, the leases on messages that are handled without a transaction.
+SQLite and PostgreSQL each implement it.
+"""
 
 from __future__ import annotations
 
@@ -12,21 +14,23 @@ from ciphermq.service.claims.table import Claim
 
 
 class ClaimStore(ABC):
-    """The claims in a service's database. Any thread may call the methods, which block and may
-    raise `InboxError`. No method uses one of the application's connections.
+    """Stores claims (leases on messages) in a service's database.
+
+    Any thread may call the methods, which block and may raise `InboxError`. No method uses one of
+    the application's connections.
     """
 
     @abstractmethod
     def open(self) -> None:
-        """Create or check the table, and prune it."""
+        """Create or check the table of claims, and delete claims that expired long ago."""
 
     @abstractmethod
     def take(self, claim: Claim, message: Message) -> Known | None:
         """Take the claim and look the message up in the Inbox, in one transaction.
 
-        Return 0 if the claim is taken. In the other cases no claim is stored: return None if
-        another worker has the claim, the message's bit if the message is done, or the error with
-        which the Inbox refuses the message.
+        Return 0 if the caller now holds the claim. Otherwise no claim is stored, and the result
+        says why: None if another worker holds the claim, `message.bits` if the message is already
+        done, or the error with which the Inbox refuses the message.
         """
 
     @abstractmethod
@@ -41,8 +45,10 @@ class ClaimStore(ABC):
 
     @abstractmethod
     def renew(self, claims: Sequence[Claim]) -> None:
-        """Extend the claims of the running calls."""
+        """Postpone the expiry of these claims, whose calls are still running."""
 
     def renewing(self) -> AbstractContextManager[None]:
-        """Return a block that spans all attempts of one renewal."""
+        """Return a context manager that the caller holds open while it tries to renew its claims,
+        including all retries.
+        """
         return nullcontext()

@@ -1,4 +1,6 @@
-"""The table of claims, and the operations on it, which are the same in SQLite and in PostgreSQL."""
+"""The table of claims (leases on messages), and the operations on it. Both are the same in SQLite
+and in PostgreSQL.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ _TAKE: Final = """INSERT INTO ciphermq_claims VALUES ($1::text, $2::text, $3::bi
     ON CONFLICT (message) DO UPDATE SET holder = $2::text, expires_ms = $3::bigint
     WHERE ciphermq_claims.holder = $2::text OR ciphermq_claims.expires_ms < $4::bigint
 """
-"""A holder may find its own claim if it could not delete that claim after an earlier call."""
+"""Inserts a claim, or replaces one that has expired or has the same holder. A worker may find its
+own claim there if it could not delete that claim after an earlier call.
+"""
 _FIND: Final = "SELECT holder, expires_ms FROM ciphermq_claims WHERE message = $1::text"
 _SET_EXPIRY: Final = """UPDATE ciphermq_claims SET expires_ms = $3::bigint
     WHERE message = $1::text AND holder = $2::text
@@ -37,12 +41,14 @@ _DELETE: Final = "DELETE FROM ciphermq_claims WHERE message = $1::text AND holde
 
 
 class Claim(NamedTuple):
-    """One worker's right to call the handler for one message."""
+    """A lease that gives one worker the sole right to call the handler for one message."""
 
     message: str
-    """Identifies the message, whichever copy of it was delivered."""
+    """Identifies the message. The value is the same for each copy that its sender has resent."""
     holder: str
-    """A random id for one run of the service."""
+    """Identifies the worker that holds the claim: a random id, which is new at each start of the
+    service.
+    """
 
 
 def take(claim: Claim, now_ms: int, *, may_take_over: bool = True) -> Operation[bool]:
@@ -52,8 +58,9 @@ def take(claim: Claim, now_ms: int, *, may_take_over: bool = True) -> Operation[
     expires_ms = _expiry(now_ms)
     yield Sql(_TAKE, *claim, expires_ms, now_ms if may_take_over else 0)
     ((holder, stored_ms),) = yield Sql(_FIND, claim.message)
-    # If the clock was set back, a dead worker's claim would last until the clock has caught up. So
-    # we shorten it to the usual time, in which a live worker renews it.
+    # If the clock was set back, the stored expiry lies too far in the future, and a dead worker's
+    # claim would block the message until then. So we shorten the claim to the usual length. A live
+    # worker renews it within that time.
     if stored_ms > expires_ms:
         yield Sql(_SET_EXPIRY, claim.message, holder, expires_ms)
     return bool(holder == claim.holder)

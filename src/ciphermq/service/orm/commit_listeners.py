@@ -1,15 +1,16 @@
-"""Controls a SQLAlchemy session's commit listeners while the session's commits only release
-savepoints.
+"""Decides when a SQLAlchemy session's commit listeners run inside a service's transaction.
 
-`after_commit` is deferred until the real commit. So is the `after_transaction_end` of a commit,
-because an application may drop its deferred work there. `session_notes` protects that work from the
-other listeners.
+In such a transaction, `session.commit()` only releases a savepoint, and the service makes the real
+commit later. So the `after_commit` listeners are deferred until the real commit. The
+`after_transaction_end` listeners of a commit are deferred too, because an application may use them
+to discard the work that it has queued for `after_commit`. `session_notes` protects that work from
+the other listeners.
 
-A common pair of listeners notes the changed objects in `before_commit`, and acts on that note in
-`after_commit`. A second `before_commit` would replace the note. So if nothing has changed since the
-last one, a commit that we make calls no listener. A commit that the application makes skips the
-listeners that keep such a note in the session, and calls the others, which may have work that we
-can't see.
+Applications often pair two listeners: `before_commit` stores a list of the changed objects (a
+"note"), and `after_commit` acts on that list. A second `before_commit` would replace the list with
+an empty one. So if nothing has changed since the last `before_commit`, a commit that we make calls
+no listener. A commit that the application makes then skips the listeners that store such a list in
+the session. It still calls the other listeners, which may have work to do that we can't see.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ _log = get_logger("client")
 
 
 class CommitListeners:
-    """Decides when one session's listeners are called, until `restore`."""
+    """Takes over a SQLAlchemy session's commit listeners, so that `after_commit` runs only after
+    the real commit. `restore` gives the listeners back.
+    """
 
     def __init__(self, session: Any) -> None:
         self.is_over = False
@@ -47,8 +50,9 @@ class CommitListeners:
         """The session's outermost transaction that has most recently committed."""
         self._watchers: dict[str, Callable[..., None]] = {}
         self._noted_info: object = None
-        """The `_outline` of the session's `info` after the last `before_commit`, or None before the
-        first.
+        """A summary of `session.info` from just after the `before_commit` listeners last ran, or
+        None if they have not run. Comparing with it shows whether the application has queued more
+        work since.
         """
         self._noted_new: list[object] = []
         self._noted_deleted: list[object] = []
@@ -59,11 +63,14 @@ class CommitListeners:
         self._has_written = False
 
     def has_after_commit(self) -> bool:
-        """Return whether `after_commit` would run code of the application's."""
+        """Return whether the application has an `after_commit` listener on this session."""
         return _has_applications(self._after.listeners)
 
     def after_commit(self) -> None:
-        """Call the listeners that have waited for the real commit. An error stops no later call."""
+        """Call the `after_commit` listeners, now that the real transaction has committed. They may
+        be called once for each of several `commit()` calls, and an error in one of those rounds
+        doesn't stop the next.
+        """
         self.is_over = True
         if not (commits := self._notes.take()):
             self._after.listeners(self._session)
@@ -72,10 +79,11 @@ class CommitListeners:
                 calls.callback(self._call_after_commit, commit)
 
     def after_rollback(self) -> None:
-        """Tell the listeners that the real transaction has undone the session's commits.
+        """Call the session's rollback listeners, because the real transaction was rolled back after
+        the application had called `commit()`.
 
-        Otherwise a later session could carry out deferred work that the application keeps outside
-        this session.
+        The application may keep its work for `after_commit` outside the session, and discard it in
+        those listeners. Without this call, a later session's commit could carry that work out.
         """
         self.is_over = True
         session = self._session
@@ -86,21 +94,27 @@ class CommitListeners:
             session.dispatch.after_soft_rollback(session, ended[-1])
 
     def begin_savepoint(self) -> Any:
-        """Begin a nested transaction whose release counts as a commit for the application."""
+        """Begin and return a savepoint that stands in for a transaction. When it is released, the
+        work queued for `after_commit` is copied, just as at a `commit()`.
+        """
         self._notes.notice_losses()
         savepoint = self._session.begin_nested()
         self._own_savepoints.add(savepoint)
         return savepoint
 
     def save_notes(self, scope: Any) -> None:
-        """Protect the work deferred so far, unless the transaction `scope` is rolled back."""
+        """Copy the work that the application has queued in the session for `after_commit`, so that
+        other listeners can't discard it. The copy is dropped if the session's transaction `scope`
+        is rolled back.
+        """
         if not self.is_over and self.has_after_commit():
             self._notes.save(scope)
             self._watch()
 
     def hand_over(self) -> None:
-        """Leave `after_commit` to the application's own commit. That commit can't restore lost
-        notes, so warn if any were lost.
+        """Leave the `after_commit` listeners to the commit that the application will make itself.
+        That commit can't bring back queued work that a listener has discarded meanwhile, so warn if
+        there was any.
         """
         if any(commit.lost for commit in self._notes.take()):
             _warn_once(self._session.__class__)
@@ -116,8 +130,9 @@ class CommitListeners:
             self._is_own_commit = former
 
     def before_savepoint(self) -> bool:
-        """Call the `before_commit` listeners if objects are pending, since a savepoint of ours is
-        about to flush those objects.
+        """Call the `before_commit` listeners if they are paired with `after_commit` listeners, and
+        the session has unflushed objects. Our savepoint is about to flush those objects, and the
+        listeners would no longer see them.
 
         Returns whether the listeners were called.
         """
@@ -143,9 +158,10 @@ class CommitListeners:
                 self.save_notes(savepoint.parent)
                 self._check_end_of_savepoint()
             elif self._note_takers or not _has_applications(self._end_listeners()):
-                # SQLAlchemy calls `after_commit` for the application's own savepoint too, so its
-                # work needs the same protection. But a listener for the savepoint's end may move
-                # the work to the parent transaction, and a restored copy would be done twice.
+                # The application has released a savepoint of its own. SQLAlchemy calls
+                # `after_commit` for that too, so we copy the queued work as at a commit. But we
+                # make no copy if the application may move that work to the parent transaction in
+                # `after_transaction_end`. Restoring the copy would then make the work run twice.
                 self.save_notes(savepoint.parent)
         elif not self.is_over and self.has_after_commit():
             self.save_notes(None)
@@ -156,10 +172,11 @@ class CommitListeners:
                 )
 
     def _check_end_of_savepoint(self) -> None:
-        """Warn if a listener for the end of our savepoint may drop work that we can't restore.
+        """Warn if the application's `after_transaction_end` listener, which runs when our savepoint
+        ends, may discard queued work that is kept outside the session. We can't restore such work.
 
-        We can't defer that listener until the real commit, because it may keep a stack of
-        savepoints.
+        We can't defer that listener until the real commit, because it may track savepoints in a
+        stack.
         """
         is_protected = not self._notes.commits or self._notes.are_in_session()
         if not is_protected and _has_applications(self._end_listeners()):
@@ -246,7 +263,9 @@ class CommitListeners:
                 import_module("sqlalchemy.event").listen(self._session, name, watcher)
 
     def _flushed(self, session: Any, _context: object) -> None:
-        # This is the commit's own flush, whose listeners may add notes too.
+        # The first flush after `before_commit` is part of that commit, and writes only objects that
+        # the listeners have seen. Flush listeners may add to `session.info`, so we summarise it
+        # again. Any other flush is a new change.
         if self._is_flush_noted:
             self._noted_info = _outline(session.info)
         else:
@@ -258,7 +277,8 @@ class CommitListeners:
             self._has_written = True
 
     def _rolled_back(self, session: Any) -> None:
-        if self._is_flush_noted:  # the commit has failed, so its note must be replaced
+        # The commit has failed, so the `before_commit` listeners must run again at the next one.
+        if self._is_flush_noted:
             self._is_flush_noted = False
             self._has_written = True
         self._notes.undo(session.get_nested_transaction() or session.get_transaction())
@@ -273,8 +293,9 @@ class CommitListeners:
             self._check_notes([dispatch.after_transaction_create, dispatch.after_begin])
 
     def _check_notes(self, events: list[Any]) -> None:
-        """Record the work that listeners of these events have dropped, and warn if they may have
-        dropped work that we can't see.
+        """Check what the application's listeners for `events` have done to the work that is queued
+        for `after_commit`. Record any work that they have removed from the session. Warn if the
+        work may be kept outside the session, where we can't restore it.
         """
         if self._notes.commits and any(map(_has_applications, events)):
             self._notes.notice_losses()
@@ -283,7 +304,9 @@ class CommitListeners:
 
 
 class _StandIn:
-    """Takes the place of one event's listeners in a session."""
+    """Replaces a session's listeners for one event, so that SQLAlchemy calls `instead`. The
+    original listeners stay available in `listeners`.
+    """
 
     def __init__(
         self, owner: CommitListeners, session: Any, name: str, instead: Callable[..., None]
@@ -309,7 +332,9 @@ def listeners_of(session: Any) -> CommitListeners | None:
 
 
 def _has_applications(listeners: Any) -> bool:
-    """Return whether one of an event's listeners is not CipherMQ's own."""
+    """Return whether any of an event's listeners belongs to the application, and not to
+    CipherMQ.
+    """
     return any(not str(getattr(it, "__module__", "")).startswith("ciphermq.") for it in listeners)
 
 
@@ -342,7 +367,9 @@ def _outline(info: dict[object, Any]) -> object:
 
 @cache
 def _warn_once(_sessions: object) -> None:
-    """Warn once for each class of sessions. Each `sessionmaker` has a class of its own."""
+    """Warn that work queued for `after_commit` may be lost. The cache makes this happen once for
+    each session class, and so once for each `sessionmaker`.
+    """
     _log.warning(
         "a session goes on after its `commit()`, but `after_commit` waits for the service's real "
         "commit. If another listener drops or replaces the deferred work meanwhile, it is lost",

@@ -20,11 +20,10 @@ def current() -> Any:
 
 
 def app_and_engine(extension: Any) -> tuple[Any, Any]:
-    """Return the current application of Flask-SQLAlchemy's `db`, or else its newest, with its
-    engine.
+    """Return the Flask application that Flask-SQLAlchemy's `db` should work with, and its engine.
 
-    The newest is the right choice, since a program creates one application and a test suite creates
-    one after another.
+    That is the current application if there is one, and otherwise the most recently created. A
+    program normally creates only one application, and a test suite creates one after another.
     """
     # Flask-SQLAlchemy has no public way to list its applications.
     engines = getattr(extension, "_app_engines", {})

@@ -1,4 +1,4 @@
-"""Makes a `scoped_session`, such as Flask's `db.session`, stand for a handler's session.
+"""Makes a `scoped_session`, such as Flask's `db.session`, resolve to the handler's session.
 
 Storing the handler's session in the current scope would not be enough. A function that pushes an
 application context of its own, or calls `remove`, would get a new session, which would commit at
@@ -35,8 +35,8 @@ class GlobalSession:
 
     @contextmanager
     def serving(self, session: object) -> Iterator[None]:
-        """Make the global session be `session` during the block, inside Flask's application context
-        if there is one.
+        """Make the `scoped_session` resolve to `session` during the block. With Flask, the block
+        also runs in an application context.
         """
         variable = self._scoped.registry.served
         former = variable.get()
@@ -51,14 +51,16 @@ class GlobalSession:
 
 
 class _Registry:
-    """Stands in for a `scoped_session`'s registry, and passes on all calls outside of handlers."""
+    """Replaces a `scoped_session`'s registry. Inside a handler it returns the handler's session,
+    and elsewhere it delegates to the original registry.
+    """
 
     def __init__(self, original: Any) -> None:
         self.served: ContextVar[dict[object, object] | None] = ContextVar(
             "ciphermq_session", default=None
         )
-        """The handler's session, keyed by its thread and task, because no other may share its
-        connection.
+        """The handler's session, keyed by the handler's thread and task. Other threads and tasks
+        can inherit this variable, but must not share the session's connection.
         """
         self._original = original
 

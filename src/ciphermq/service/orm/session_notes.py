@@ -1,10 +1,11 @@
-"""Keeps the work that an application defers until `after_commit` safe from its own clean-up.
+"""Preserves the work that an application queues in a SQLAlchemy session for `after_commit`.
 
-An application leaves such work as notes in a session's `info` or attributes, and drops the notes
-when a transaction is rolled back or begins. Without a service, `after_commit` has done the work of
-each commit by then. In a service, `commit()` only releases a savepoint, and `after_commit` waits
-for the real commit. So the notes are copied at each `commit()`. If some are gone later,
-`after_commit` gets a call of its own for that commit, with the lost notes back in place.
+An application keeps such work in `session.info` or in attributes of the session. We call these
+values notes. The application typically discards its notes when a transaction begins or is rolled
+back. Without a service, `after_commit` has done the work of each commit by then. In a service,
+`commit()` only releases a savepoint, and `after_commit` waits for the real commit. So the notes are
+copied at each `commit()`. If some are gone later, `after_commit` gets a call of its own for that
+commit, with the lost notes back in place.
 
 A handler may commit thousands of times while its notes grow, and each commit copies and compares
 all of them. So the usual case, in which nothing was dropped, runs no Python code for each item.
@@ -24,46 +25,56 @@ from typing import Any, Final
 from weakref import WeakSet
 
 _Notes = dict[tuple[str, Any], Any]
-"""Values by their place: ``("info", key)`` or ``("attribute", name)``."""
+"""The values that an application has stored in a session, by where they are stored: ``("info",
+key)`` or ``("attribute", name)``.
+"""
 
 _DEPTH: Final = 4
-"""The levels of nested dictionaries that are copied. A dictionary can contain itself."""
+"""How many levels of nested dictionaries are copied. A limit is needed because a dictionary can
+contain itself.
+"""
 
 _classes_with_work: WeakSet[type] = WeakSet()
-"""The session classes in which a note with work has been seen. Each `sessionmaker` has its own
-class.
+"""The session classes whose sessions have held queued work at a commit, in `info` or in an
+attribute. Each `sessionmaker` has its own class.
 """
 
 
 @dataclass
 class SavedCommit:
-    """A session's notes as they were at one `commit()`."""
+    """A copy of what the application had stored in a session (its "notes") at one `commit()`."""
 
     notes: _Notes
     scope: Any
     """The session's transaction whose rollback would undo the commit, or None if none would."""
     lost: _Notes = field(default_factory=dict)
-    """The parts of `notes` that were dropped before the next commit."""
+    """The parts of `notes` that the application removed from the session before the next commit,
+    and that `after_commit` must still see.
+    """
     ended: list[Any] = field(default_factory=list)
     """The session's transactions whose `after_transaction_end` waits for the real commit."""
 
 
 class SessionNotes:
-    """The commits of one session whose `after_commit` is still to come."""
+    """Keeps a copy of a session's queued work for each `commit()` whose `after_commit` listeners
+    have not run yet.
+    """
 
     def __init__(self, session: Any) -> None:
         self.commits: list[SavedCommit] = []
         self._session = session
 
     def save(self, scope: Any) -> None:
-        """Copy the notes at a commit, which a rollback of the transaction `scope` would undo."""
+        """Copy the work that is queued in the session, at a `commit()`. `scope` is the session's
+        transaction whose rollback would undo that commit, or None.
+        """
         self.notice_losses()
         notes = {place: _copied(value) for place, value in self._present().items()}
         if any(_is_collection(value) and _has_work(value) for value in notes.values()):
             _classes_with_work.add(type(self._session))
         new = SavedCommit(notes, scope)
-        # If an earlier commit has lost no notes, the new commit has all of them too, and replaces
-        # it.
+        # If none of an earlier commit's work has been removed from the session, the new copy
+        # contains that work too. So the new copy replaces the earlier one.
         while self.commits and not self.commits[-1].lost and _is_in(self.commits[-1].scope, scope):
             earlier = self.commits.pop().ended
             earlier += new.ended
@@ -76,7 +87,9 @@ class SessionNotes:
             self.commits.pop()
 
     def notice_losses(self) -> None:
-        """Record which of the last commit's notes the session no longer has."""
+        """Compare the session with the copy from the last commit, and record any queued work that
+        has been removed since.
+        """
         if not self.commits:
             return
         last, present = self.commits[-1], self._present()
@@ -85,13 +98,15 @@ class SessionNotes:
                 last.lost[place] = lost
 
     def are_in_session(self) -> bool:
-        """Return whether the application is known to keep its deferred work in sessions of this
-        class.
+        """Return whether the application is known to keep its work for `after_commit` in the
+        session, where we can restore it, and not somewhere else.
         """
         return type(self._session) in _classes_with_work or bool(self.commits[-1].lost)
 
     def take(self) -> list[SavedCommit]:
-        """Remove all commits, and return those for which `after_commit` is to be called."""
+        """Remove all saved commits, and return those that each need a call of `after_commit`.
+        Commits whose work a single call would see are merged.
+        """
         self.notice_losses()
         commits: list[SavedCommit] = []
         for commit in self.commits:
@@ -106,8 +121,9 @@ class SessionNotes:
 
     @contextmanager
     def as_at(self, commit: SavedCommit) -> Iterator[None]:
-        """During the block, restore a commit's lost notes to the session, and hide the notes of
-        later commits.
+        """During the block, make the session look as it did at `commit`, for the `after_commit`
+        listeners. Put back the queued work that has been removed since, and hide the work of later
+        commits.
         """
         if not commit.lost:
             yield
@@ -159,7 +175,9 @@ def _is_in(inner: Any, outer: Any) -> bool:
 
 
 def _adds_work(later: SavedCommit, earlier: SavedCommit) -> bool:
-    """Return whether `later` has notes that the `after_commit` call for `earlier` would not see."""
+    """Return whether the commit `later` has queued work that the `after_commit` call for `earlier`
+    would not see.
+    """
     return any(
         _has_work(value if place in earlier.lost else _without(value, earlier.notes.get(place)))
         for place, value in later.notes.items()
@@ -183,7 +201,9 @@ def _is_mutable_collection(kind: type) -> bool:
 
 
 def _has_work(value: Any, depth: int = _DEPTH) -> bool:
-    """Return whether a note holds any work, unlike an empty collection, None or False."""
+    """Return whether a value that is stored in the session may be queued work. An empty collection,
+    None and False are not.
+    """
     if isinstance(value, dict) and depth:
         return any(not _is_collection(it) or _has_work(it, depth - 1) for it in value.values())
     if _is_collection(value):
@@ -192,7 +212,9 @@ def _has_work(value: Any, depth: int = _DEPTH) -> bool:
 
 
 def _copied(value: Any, depth: int = _DEPTH) -> Any:
-    """Return a copy of a collection, which has the same items, or any other value as it is."""
+    """Return a copy of a collection, or any other value unchanged. Collections inside a dictionary
+    are copied too, but the items themselves are not.
+    """
     if not (depth and _is_collection(value)):
         return value
     if not isinstance(value, dict):
@@ -205,14 +227,17 @@ def _copied(value: Any, depth: int = _DEPTH) -> Any:
 
 
 def _without(saved: Any, present: Any, depth: int = _DEPTH) -> Any:
-    """Return the part of a saved note that its present value lacks."""
+    """Return the part of the value `saved` that is missing from `present`, the value that the
+    session now has in the same place.
+    """
     if not (depth and _is_collection(saved)):
         is_text_or_number = isinstance(saved, str | int) and type(present) is type(saved)
         return None if saved is present or (is_text_or_number and saved == present) else saved
     if type(present) is not type(saved):
         return saved
     if isinstance(saved, tuple) and saved:
-        # A tuple is usually one record, such as ``(row, "update")``. A part of it would be useless.
+        # A tuple is usually one record, such as ``(row, "update")``, and a part of it would be
+        # useless. So it counts as wholly present or wholly missing.
         return None if _begins_with(present, saved) else saved
     if not isinstance(saved, dict):
         return type(saved)(_items_without(saved, present))

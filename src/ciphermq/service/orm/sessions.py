@@ -1,4 +1,5 @@
-"""SQLAlchemy's `Session` in a service, where its `commit` and `rollback` work as savepoints.
+"""Runs a SQLAlchemy `Session` inside a service's transaction, where the session's `commit` and
+`rollback` only act on savepoints.
 
 The service begins and commits on a `Connection`, and the session joins that transaction. For an
 `AsyncSession`, the same code runs on its blocking session in a greenlet, as SQLAlchemy's own code
@@ -33,7 +34,9 @@ _OF_TRANSACTION: Final = ("isolation_level", "postgresql_deferrable", "postgresq
 
 
 class BorrowedSession(BorrowedConnection):
-    """A connection of the `sessionmaker`'s engine, with the session that the application gets."""
+    """A connection from a `sessionmaker`'s engine, and a session that runs on that connection. The
+    application gets the session as its `db`.
+    """
 
     def __init__(
         self, connection: Any, sessions: Callable[[], Any], scope: GlobalSession | None = None
@@ -64,8 +67,9 @@ class BorrowedSession(BorrowedConnection):
         with self._as_global():
             try:
                 yield self._db
-                # Keep the objects loaded for the deferred `after_commit`. SQLAlchemy too calls
-                # those listeners before it expires the objects.
+                # The `after_commit` listeners run only after the real commit, so this commit must
+                # not expire the objects. Without a service, those listeners see loaded objects too,
+                # because SQLAlchemy calls them before it expires anything.
                 session.expire_on_commit = False
                 with self._listeners.own_commit():
                     session.commit()
@@ -87,7 +91,9 @@ class BorrowedSession(BorrowedConnection):
             type(self._session).close(self._session)
 
     def failed(self) -> None:
-        if self._last_part is not None:  # only the last call of a transaction can have hooks
+        # In a shared transaction, a call that has commit hooks is always the last. So only the last
+        # call has listeners to tell about the failure.
+        if self._last_part is not None:
             self._last_part.failed()
         if self.has_hooks() and not self._listeners.is_over:
             with suppress(Exception), self._as_global():
@@ -149,8 +155,8 @@ def _savepoint(session: Any, listeners: CommitListeners) -> Iterator[None]:
 
 
 def continuing(db: Any) -> AbstractContextManager[Any] | None:
-    """Return a block that continues the application's own session, and defers its commits until the
-    block's end.
+    """Return a context manager that runs `Service.transaction` in the application's existing
+    session `db`. Commits inside the block are deferred until the block ends.
 
     Returns None if the session can commit nothing more, as inside its `after_commit` listener.
     """
@@ -174,7 +180,9 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
             raw.in_transaction or session.new or session.dirty or session.deleted
         )
         read_ahead_on(connection)
-        begin_as_a_write_would(raw)  # or releasing the savepoint would commit
+        # SQLite needs a BEGIN first, because releasing a savepoint outside a transaction would
+        # commit.
+        begin_as_a_write_would(raw)
     listeners = enclosing or CommitListeners(session)
     try:
         with _savepoint(session, listeners):
@@ -200,7 +208,7 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
 def _join(session: Any, connection: Any) -> None:
     """Make the session use `connection`, and savepoints in place of its own transactions."""
     if options := getattr(session, "execution_options", None):
-        # otherwise the transaction's first session has set them
+        # If a transaction is already open, an earlier session in it has set these options.
         if not connection.in_transaction():
             connection.execution_options(**options)
         rest = {name: value for name, value in options.items() if name not in _OF_TRANSACTION}
@@ -215,17 +223,18 @@ def _join(session: Any, connection: Any) -> None:
         return connection if bind is engine else bind
 
     session.get_bind = joined_bind
-    # Closing the session would roll back the handler's writes and sends, although the message then
-    # counts as done. So `close` and `reset` do nothing.
+    # If the handler closed the session, its writes and sends would be rolled back, although the
+    # message would still be recorded as done. So `close` and `reset` do nothing.
     session.close = session.reset = lambda: None
 
 
 class _LateTransaction:
-    """The real transaction of a `Service.transaction` outside a handler. It begins only when the
-    session begins, and the session takes it for its own.
+    """The database transaction of a `Service.transaction` block outside a handler, begun lazily.
 
-    That way the session's first statement can still choose the isolation level. Until the session's
-    first `commit`, its `rollback` undoes everything, and needs no savepoint.
+    This object replaces the connection's `begin`. So the transaction begins only when the session
+    begins, and the session treats this object as its own transaction. That way the session's first
+    statement can still choose the isolation level. Until the session's first `commit`, its
+    `rollback` undoes everything, and needs no savepoint.
     """
 
     def __init__(self, connection: Any, begin: Begin) -> None:
@@ -269,7 +278,7 @@ class _LateTransaction:
 
 
 class _Undo(Exception):
-    """Makes a transaction's block roll back."""
+    """Passed to a transaction's `__exit__` to make it roll back."""
 
 
 async def _spawn(function: Callable[..., Any], *args: object) -> Any:
@@ -278,7 +287,9 @@ async def _spawn(function: Callable[..., Any], *args: object) -> Any:
 
 @asynccontextmanager
 async def in_greenlet(block: AbstractContextManager[Any]) -> AsyncIterator[Any]:
-    """Enter and leave a block that uses an `AsyncSession`'s blocking session."""
+    """Use a blocking context manager that works on an `AsyncSession` from async code. It is entered
+    and left in a greenlet, which SQLAlchemy needs in order to await the driver.
+    """
     entered = await _spawn(block.__enter__)
     try:
         yield entered

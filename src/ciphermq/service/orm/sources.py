@@ -24,12 +24,14 @@ from ciphermq.service.orm.sessions import BorrowedSession, continuing
 
 @dataclass(frozen=True)
 class DjangoSource:
-    """Django's connections of one alias, of which each thread has its own."""
+    """Provides Django's connections for one database alias. Each thread has its own connection."""
 
     alias: str
     vendor: str
     file: object
-    """SQLite's ``NAME``, which the test runner changes."""
+    """The setting ``NAME`` if the database is SQLite, and otherwise None. Django's test runner
+    changes that setting, which makes this a different source.
+    """
     given: object = field(compare=False)
     is_async = False
 
@@ -43,18 +45,19 @@ class DjangoSource:
         is_new = connection.connection is None
         connection.ensure_connection()
         if is_new and connection.settings_dict["CONN_MAX_AGE"] != 0:
-            # A full pooler accepts the login, but delays the first statement. Run one now, so that
-            # this wait counts as part of connecting.
+            # A pooler such as PgBouncer that has no free connection accepts the login, but delays
+            # the first statement. We run a statement now, so that this wait counts as connecting,
+            # and not as the handler's time.
             connection.is_usable()
         return nullcontext(connection)
 
     def wrap(self, connection: object) -> BorrowedConnection:
-        """Prepare a connection for the application."""
+        """Wrap one of Django's connections for use by a handler or a transaction."""
         return BorrowedDjangoConnection(connection)
 
     def check(self, *, is_async: bool) -> None:
-        """Raise `UsageError` if a function of this kind, async or plain, can't have a
-        transaction.
+        """Raise `UsageError` if Django can't run a function in a transaction, because the function
+        is async or AUTOCOMMIT is off.
         """
         if is_async:
             raise UsageError(
@@ -68,19 +71,23 @@ class DjangoSource:
             )
 
     def scope_transaction(self) -> None:
-        """Return None, because Django has no session that a transaction could continue."""
+        """Return None. Unlike SQLAlchemy, Django has no session object that `Service.transaction`
+        would have to reuse.
+        """
 
 
 @dataclass(frozen=True)
 class AlchemySource:
-    """SQLAlchemy's engine, and the sessions that the application wants on its connections."""
+    """Provides connections from a SQLAlchemy engine, and sessions on them if the application uses
+    sessions.
+    """
 
     bind: Any
     """The engine, or the connection to which a test has bound the sessions."""
     sessions: Callable[[], Any] | None = None
     scoped: Any = None
     app: Any = None
-    """Flask's application."""
+    """The Flask application in whose context handlers run, or None."""
 
     @property
     def vendor(self) -> str:
@@ -105,7 +112,7 @@ class AlchemySource:
         return bool(getattr(self.sessions, "kw", {}).get("twophase"))
 
     def connect(self) -> Any:
-        """Return a block that yields a connection from the engine's pool."""
+        """Return a context manager that yields a connection from the engine's pool."""
         if self.bind is not self.engine:
             raise UsageError(
                 "the sessions are bound to one connection, which a service's threads can't share: "
@@ -114,25 +121,26 @@ class AlchemySource:
         return self.bind.connect()
 
     def wrap(self, connection: object) -> BorrowedConnection:
-        """Prepare a connection for the application."""
+        """Wrap one of the engine's connections for use by a handler or a transaction, with a new
+        session if the application uses sessions.
+        """
         if self.sessions is None:
             return BorrowedConnection(connection, is_async=self.is_async)
         scope = None if self.scoped is None else GlobalSession(self.scoped, self.app)
         return BorrowedSession(connection, self.sessions, scope)
 
     def check(self, *, is_async: bool) -> None:
-        """Raise `UsageError` if a function of this kind, async or plain, can't have a
-        transaction.
-        """
+        """Raise `UsageError` unless the function and the engine are both async or both blocking."""
         if is_async != self.is_async:
             kind, remedy = ("asynchronous", "add") if self.is_async else ("blocking", "remove")
             raise UsageError(f"the service's engine is {kind}: {remedy} `async`")
 
     def scope_transaction(self) -> AbstractContextManager[Any] | None:
-        """Return the block for `Service.transaction` on the caller's global session, such as a
-        view's. Return None if the caller has no such session.
+        """Return a context manager that runs `Service.transaction` in the caller's current
+        `scoped_session`, such as a Flask view's `db.session`. Return None if the caller has no such
+        session.
 
-        Another session would lack the caller's objects, and would wait for the caller's locks.
+        A new session would lack the caller's objects, and would wait for the caller's locks.
         """
         if self.scoped is None:
             return None
@@ -156,7 +164,9 @@ def is_orm(where: object) -> bool:
 
 
 def source_of(where: Any) -> OrmSource:
-    """Resolve an object that `is_orm`, without connecting. Raises `UsageError`."""
+    """Return the current source of connections for `where`, an object that `is_orm` accepts. This
+    doesn't connect. Raises `UsageError`.
+    """
     where = failures.unwrapped(where)
     if (alias := django_alias(where)) is not None:
         connection = import_module("django.db").connections[alias]

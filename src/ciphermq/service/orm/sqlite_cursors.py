@@ -102,13 +102,17 @@ class OpenCursors:
         self._cursors: WeakSet[ReadAheadCursor] = WeakSet()
 
     def watch(self, cursor: Any) -> ReadAheadCursor:
-        """Return what the ORM is to use in place of a cursor that has just run a query."""
+        """Track a cursor that has just run a query, and return the wrapper that the ORM must use in
+        its place.
+        """
         watched = cursor if isinstance(cursor, ReadAheadCursor) else ReadAheadCursor(cursor)
         self._cursors.add(watched)
         return watched
 
     def before(self, statement: object, raw: sqlite3.Connection) -> None:
-        """Read ahead if the statement may be the connection's first write."""
+        """Call this before each statement. If the statement may begin a write transaction, all open
+        cursors first read their remaining rows into memory.
+        """
         if self._cursors and not raw.in_transaction and not _SELECT.match(str(statement)):
             for cursor in list(self._cursors):
                 cursor.read_ahead()
@@ -116,7 +120,9 @@ class OpenCursors:
 
 
 def cursors_of(connection: Any) -> OpenCursors:
-    """Return the open cursors of SQLAlchemy's connection. They stay with it in the pool."""
+    """Return the tracker for the open cursors of a SQLAlchemy connection. The tracker stays with
+    the connection when that returns to its pool.
+    """
     found: OpenCursors | None = connection.info.get(_INFO_KEY)
     if found is None:
         found = connection.info[_INFO_KEY] = OpenCursors()
@@ -124,5 +130,7 @@ def cursors_of(connection: Any) -> OpenCursors:
 
 
 def read_ahead_on(connection: Any) -> None:
-    """Prepare SQLAlchemy's connection for a ``BEGIN`` that goes straight to the driver."""
+    """Make the open cursors of a SQLAlchemy connection read their remaining rows. Call this before
+    sending ``BEGIN`` straight to the driver, which SQLAlchemy's listeners don't see.
+    """
     cursors_of(connection).before("BEGIN", connection.connection.driver_connection)

@@ -19,12 +19,14 @@ _log = get_logger("client")
 
 
 def note_send(db: Any) -> None:
-    """Watch the transaction of `db`, if that is a session which the application commits itself."""
+    """Note that a message was sent in `db`, so that we can warn if its transaction ends without a
+    commit. This applies only to a SQLAlchemy session that the application commits itself.
+    """
     if hasattr(db, "get_bind"):
         session = db() if hasattr(db, "registry") else db  # a `scoped_session`
         session = getattr(session, "sync_session", session)
-        # Skip a service's own session, and a session bound to a connection: something other than
-        # that session may commit.
+        # Skip a session that a service has made, and one that is bound to a connection. In both
+        # cases the real commit is made outside the session, so its absence here means nothing.
         if "get_bind" not in vars(session) and not hasattr(session.bind, "in_transaction"):
             _listen()
             session.info[_HAS_SEND] = True

@@ -1,3 +1,3 @@
-"""A service's database in PostgreSQL. It is imported only when needed, since its drivers load
-slowly.
+"""A service's database in PostgreSQL. This package is imported only when needed, since the drivers
+load slowly.
 """

@@ -1,7 +1,8 @@
 """Finds out which database, schema and role the application's connections really use.
 
-A pool's hook, an engine's listener or a signal of Django's may set them after the login. If our own
-connections lacked them, handlers would write to one Outbox and the relay would read another.
+A pool's hook, an engine's listener or a signal of Django's may set the role or the search path
+after the login. If our own connections lacked those settings, handlers would write to one Outbox
+and the relay would read another.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ class ApplicationSession(NamedTuple):
         return {"role": self.role, "search_path": self.search_path}
 
     def check_same_database(self, read: Callable[[Operation[Rows]], Rows], place: str) -> None:
-        """Raise `UsageError` unless our own connection, on which `read` runs, is to the same
-        database.
+        """Raise `UsageError` unless the service's own connection leads to the same database as the
+        application's. `read` runs a query on the service's connection.
         """
         if read(query(_DATABASE)) != [(self.database,)]:
             raise UsageError(
@@ -54,17 +55,17 @@ class ApplicationSession(NamedTuple):
 
 
 def session_on(db: object) -> ApplicationSession:
-    """Query the session of a blocking connection."""
+    """Return the database, role and schemas that a blocking connection uses."""
     return ApplicationSession(*APPLICATION.ask(db, _SESSION)[0])
 
 
 async def session_on_async(db: object) -> ApplicationSession:
-    """Query the session of an asynchronous connection."""
+    """Return the database, role and schemas that an asynchronous connection uses."""
     return ApplicationSession(*(await APPLICATION.ask_async(db, _SESSION))[0])
 
 
 def borrowed_session(pool: Any) -> ApplicationSession:
-    """Borrow a connection from a blocking pool, and query its session."""
+    """Borrow a connection from a blocking pool, and return its database, role and schemas."""
     with _explained(), ExitStack() as stack:
         stack.enter_context(django_connections.as_in_request())
         borrowed = stack.enter_context(pool.borrow())
@@ -75,7 +76,7 @@ def borrowed_session(pool: Any) -> ApplicationSession:
 
 
 async def borrowed_session_async(pool: Any) -> ApplicationSession:
-    """Borrow a connection from an asynchronous pool, and query its session."""
+    """Borrow a connection from an asynchronous pool, and return its database, role and schemas."""
     with _explained():
         async with pool.borrow_async() as borrowed:
             bare = await session_on_async(borrowed.connection)
@@ -85,9 +86,12 @@ async def borrowed_session_async(pool: Any) -> ApplicationSession:
 
 
 def _checked(bare: ApplicationSession, handlers: ApplicationSession) -> ApplicationSession:
-    """Return `bare`, or raise `UsageError` if a session's listener removes its schema.
+    """Check that SQLAlchemy's session listeners keep the connection's first schema, and return
+    `bare`.
 
-    The Inbox's entry is written on the bare connection, before those listeners have run.
+    `bare` describes the connection before those listeners have run, which is when the Inbox's row
+    is written. `handlers` describes it afterwards, as a handler sees it. Raises `UsageError` if the
+    first schema is no longer in the search path.
     """
     if bare.schemas[:1] and bare.schemas[0] not in handlers.schemas:
         raise UsageError(

@@ -1,4 +1,6 @@
-"""Tracks how far a call's transaction in PostgreSQL has got, which decides what an error means."""
+"""Tracks how far a handler call's PostgreSQL transaction has got. The meaning of an error depends
+on whether the call had connected or committed by then.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +18,16 @@ default for a login is 130 seconds."""
 
 
 class CallProgress:
-    """The block from a call's wait for a connection until the call has returned that connection.
+    """A context manager around a call's use of a connection, from waiting for it to returning it.
 
     Two kinds of error are never the message's fault. An error before the call has a connection
     becomes `NoConnection`. An error after the commit is logged and suppressed.
     """
 
     has_begun = False
-    """Whether the transaction has begun, and has the Inbox's entries."""
+    """Whether the transaction has begun, and has written the Inbox rows that record its messages as
+    done.
+    """
     _is_connected = False
 
     def __init__(self, call: HandlerCall, work: TransactionWork) -> None:

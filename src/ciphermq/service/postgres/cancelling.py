@@ -29,7 +29,8 @@ is closed.
 def disconnecting(call: HandlerCall, borrowed: BorrowedConnection) -> Iterator[None]:
     """Close the connection of a shared transaction if its call times out during the block.
 
-    Otherwise the transaction's other messages would wait for its locks, and time out too.
+    Otherwise the hung transaction would keep the Inbox rows of all its messages locked. Retries of
+    the other messages would wait for those locks, and time out too.
     """
     raw = borrowed.raw()
     if failures.library(raw) == "asyncpg":
@@ -54,7 +55,9 @@ def disconnecting(call: HandlerCall, borrowed: BorrowedConnection) -> Iterator[N
 def canceller(
     borrowed: BorrowedConnection, then: Callable[[], None] = lambda: None
 ) -> Callable[[], None]:
-    """Return a function with which any thread cancels a blocking connection's running statement."""
+    """Return a function that cancels the statement which is running on a blocking connection, and
+    then calls `then`. Any thread may call that function, and it doesn't block.
+    """
     raw = borrowed.raw()
     request = getattr(raw, "cancel_safe", None) or getattr(raw, "cancel", None)
 

@@ -8,16 +8,20 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql
 
 _BESIDE_CALLS: Final = 4
-"""The most connections that a service with handlers has beside those of its calls."""
+"""The most database connections that a service with handlers opens for its own work, in addition to
+those of the handler calls.
+"""
 
 _WITHOUT_HANDLERS: Final = 3
-"""The most connections of a service that only sends."""
+"""The most database connections that a service without handlers opens."""
 
 _ROLE_LIMIT: Final = """
     SELECT rolname::text, rolconnlimit FROM pg_catalog.pg_roles
     WHERE rolname = session_user AND rolconnlimit >= 0 AND NOT rolsuper
 """
-"""PostgreSQL applies the limit of the role that has logged in, unless that is a superuser."""
+"""Selects the connection limit of the role that has logged in. PostgreSQL applies that role's limit
+even after ``SET ROLE``, and applies none to a superuser.
+"""
 
 _log = get_logger("client")
 

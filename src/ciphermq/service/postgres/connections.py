@@ -108,7 +108,9 @@ def _address_of_asyncpg(pool: Any) -> str:
 
 
 class ApplicationPool:
-    """The application's pool or engine. `login` opens our own connections to the same database."""
+    """Lends connections from the application's pool or engine. The attribute `login` opens the
+    service's own connections to the same database.
+    """
 
     is_applications = True
 
@@ -125,14 +127,14 @@ class ApplicationPool:
         self.login = DatabaseLogin(address)
         self.is_async = is_async
         self.size = size
-        """Returns the most connections that the pool lends, which may be infinite."""
+        """Returns the maximum number of connections in the pool, which may be infinite."""
         self._connect = connect
         self._psycopg_pool = psycopg_pool
         self._source = source
 
     def check(self, *, is_async: bool) -> None:
-        """Raise `UsageError` unless the pool has the kind of connections that `is_async` asks
-        for.
+        """Raise `UsageError` unless the pool's connections suit a function that is async or not, as
+        `is_async` says.
         """
         if self._source is not None:
             self._source.check(is_async=is_async)
@@ -182,8 +184,8 @@ class ApplicationPool:
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
-        """Open psycopg's pool for the block if it is closed, as when it was created at import,
-        before there was an event loop.
+        """If the application's psycopg pool is closed, open it for the duration of the block. A
+        pool that was created at import, before there was an event loop, is typically still closed.
         """
         pool = self._psycopg_pool
         if pool is None or not pool.closed:

@@ -75,7 +75,7 @@ _NO_BLOCK: Final = nullcontext()
 
 
 class PostgresDatabase(ServiceDatabase):
-    """One schema, which all replicas of the service share."""
+    """A service's tables in one PostgreSQL schema, which all replicas of the service share."""
 
     is_local = False
 
@@ -93,9 +93,13 @@ class PostgresDatabase(ServiceDatabase):
         self._settings = KnownSettings()
         self._checking_login = threading.Lock()
         self._was_refused = False
-        """Whether the pool's last login was refused as wrong, although our own login worked."""
+        """Whether the application's pool has failed to log in with a permanent error, although the
+        service's own login worked. If that happens twice in a row, the service ends.
+        """
         self._is_adopted = not self._pool.is_applications
-        """Whether our own connections are known to use the same schema as the application's."""
+        """Whether the service's own connections are known to use the same role and search path as
+        the application's connections.
+        """
         self._loop: asyncio.AbstractEventLoop | None = None
         self._most_calls = 0
         self._read_only_since: float | None = None
@@ -227,8 +231,10 @@ class PostgresDatabase(ServiceDatabase):
     def _call_transaction(
         self, inbox: PostgresInbox, call: HandlerCall, *, is_shared: bool
     ) -> Iterator[Any]:
-        """Borrow a connection, begin a transaction with the Inbox's entries, and commit after the
-        block. Yield the handler's `db`, or a `PostgresSharedTransaction` if `is_shared` is true."""
+        """Borrow a connection, begin a transaction that records the call's messages as done in the
+        Inbox, and commit after the block. Yield the handler's `db`, or a
+        `PostgresSharedTransaction` if `is_shared` is true.
+        """
         self._check_pool()
         work = TransactionWork(inbox, call.messages)
         with (
@@ -323,14 +329,14 @@ class PostgresDatabase(ServiceDatabase):
         """Discard the connection of a transaction that could not begin. This method may block."""
         borrowed.must_discard = True
         if isinstance(error, UsageError):
-            # The pool's connections are unsuitable, so every message would be rejected. End the
-            # service instead.
+            # A `UsageError` here means that the pool's connections are unsuitable. Counting it
+            # against the message would get every message rejected, so we end the service instead.
             raise InboxError(str(error)) from error
         self._note_read_only(error)
 
     def _note_read_only(self, error: InboxError) -> None:
-        """After a read-only error, check whether the application's pool still connects to a former
-        primary.
+        """If `error` says that the connection is read-only, check whether the application's pool
+        still connects to the former primary after a failover. `_check_pool` acts on the result.
         """
         if not (self._pool.is_applications and failures.is_read_only(error)):
             return
@@ -344,8 +350,9 @@ class PostgresDatabase(ServiceDatabase):
     def _check_pool(self) -> None:
         """Raise `InboxError` if the application's pool still connects to a former primary.
 
-        We raise at the start of the next call, because an error that has the pool's error as its
-        context would count as an outage.
+        This is called at the start of the next call, and not where the read-only error is caught.
+        An error raised there would have the read-only error as its `__context__`, and would be
+        taken for a temporary outage.
         """
         if self._has_stale_pool:
             raise InboxError(
@@ -431,11 +438,12 @@ class PostgresDatabase(ServiceDatabase):
         return asyncio.run_coroutine_threadsafe(borrowed_session_async(pool), self._loop).result()
 
     def _adopt_from_sender(self, session: ApplicationSession) -> None:
-        """Adopt the settings of the `db` that was passed to a send.
+        """Copy the role and the search path from the `db` that was passed to a send.
 
-        In a process that only sends, the pool may have no second connection for us to ask. But `db`
-        may not come from the pool, so we never create an Outbox in a schema that only `db` uses:
-        there might be no relay to read it.
+        We would rather ask a connection from the application's pool. But in a process that only
+        sends, the pool may have no second connection to spare. `db` may not come from that pool, so
+        we never create an Outbox in a schema that only `db` uses: there might be no relay to read
+        it.
         """
         if session.has_outbox:
             self._adopt(session)
@@ -449,7 +457,9 @@ class PostgresDatabase(ServiceDatabase):
                 )
 
     def _adopt(self, session: ApplicationSession) -> None:
-        """Give our own connections the settings that a pool's hooks or listeners have made."""
+        """Give the service's own connections the role and the search path of the application's
+        `session`, which a pool's hooks or listeners may have set.
+        """
         if self._pool.login.adopted != session.settings:
             self._pool.login.adopted = session.settings
             if (former := self._opened_outbox) is not None:

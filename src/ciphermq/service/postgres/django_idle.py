@@ -1,10 +1,10 @@
 """Holds Django's persistent connections between calls, and lends them to any handler thread.
 
 Django gives each thread a connection that only this thread may use or close. A service has more
-handler threads than it runs calls, and each idle thread would keep a slot in the database forever.
-So a thread gives its connection up after each call, and takes any idle one for its next call.
-Django's connection object moves together with the driver's connection, because libraries keep the
-session's state in that object.
+handler threads than it runs calls, and each idle thread would keep its database connection open
+forever. So a thread gives its connection up after each call, and takes any idle one for its next
+call. Django's connection object moves together with the driver's connection, because libraries keep
+the session's state in that object.
 """
 
 from __future__ import annotations
@@ -25,8 +25,10 @@ from ciphermq.service.orm.sources import DjangoSource
 
 
 class IdleDjangoConnections:
-    """Django's idle connections. Threads need no lock, because a connection belongs to the thread
-    that has popped it.
+    """Keeps Django's connections between handler calls, so that any thread can reuse them.
+
+    Threads need no lock, because removing a connection from `_idle` is atomic, and the connection
+    then belongs to the thread that removed it.
     """
 
     def __init__(
@@ -45,8 +47,8 @@ class IdleDjangoConnections:
 
     @contextmanager
     def holding(self) -> Iterator[None]:
-        """Keep and expire idle connections during the block, which spans the service's run. Enter
-        it in the event loop.
+        """Keep idle connections for reuse during the block, and close those that stay idle for too
+        long. The block spans the service's run, and must be entered in the event loop.
         """
         self._process = os.getpid()
         expiring = asyncio.create_task(restarting(self._expire), name="ciphermq pool")
@@ -59,7 +61,9 @@ class IdleDjangoConnections:
 
     @contextmanager
     def in_call(self) -> Iterator[None]:
-        """Give this thread a connection for the block, if one is idle."""
+        """Give this thread an idle connection for the block, if there is one. Afterwards, keep the
+        thread's connection for any thread's next call, or close it.
+        """
         db = self._take_idle() or self._source.connection()
         try:
             yield
@@ -68,7 +72,9 @@ class IdleDjangoConnections:
                 self._put_away(db)
 
     def release(self, age: float = 0.0) -> bool:
-        """Close the connections that have been idle for `age`. Returns whether there were any."""
+        """Close the connections that have been idle for at least `age` seconds, and return whether
+        there were any.
+        """
         if self._process != os.getpid():
             return False
         latest = clock.source.monotonic() - age
@@ -79,7 +85,9 @@ class IdleDjangoConnections:
         return bool(old)
 
     def _take_idle(self) -> Any:
-        """Make the newest idle connection this thread's and return it, or return None."""
+        """Move the most recently used idle connection to this thread and return it, or return
+        None.
+        """
         try:
             db, (raw, _) = self._idle.popitem()
         except KeyError:
@@ -87,8 +95,9 @@ class IdleDjangoConnections:
         alias = self._source.alias
         own = [each for each in django_connections.of_this_thread() if each.alias == alias]
         if own and own[0].connection is not None:
-            # A key function has opened a connection in this thread since the last call. That
-            # connection replaces the idle one, so that the number of connections doesn't grow.
+            # This thread has opened a connection since its last call, for example in a handler's
+            # `key` function. We use that connection and close the idle one, so that the number of
+            # connections doesn't grow.
             raw.close()
             return None
         private_attributes.move_to_this_thread(db)
@@ -102,8 +111,9 @@ class IdleDjangoConnections:
         if db.connection is None or db.in_atomic_block:
             return
         is_persistent = db.settings_dict["CONN_MAX_AGE"] != 0
-        # Close the connection instead of keeping it if a login was refused lately: others need the
-        # database's connection slot more than the next call does.
+        # A finite limit means that the database has recently refused a login for lack of
+        # connections. In that case we close the connection too, because others need it more than
+        # our next call does.
         if not (is_persistent and self._process and self._slots.limit == math.inf):
             db.close()
             return

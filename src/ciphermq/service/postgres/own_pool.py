@@ -1,9 +1,9 @@
 """The connection pools, for psycopg and asyncpg, that a service creates when it is given
 PostgreSQL's URL.
 
-A connection is reset in the round trip that ends its transaction. Behind a pooler, that is also the
-only moment at which the reset reaches the server's session that has the handler's settings. We
-don't use psycopg's own pool, which would back off for minutes after a long outage.
+A connection is reset in the round trip that ends its transaction. Behind a pooler such as
+PgBouncer, a later reset could reach another server session than the one that has the handler's
+settings. We don't use psycopg's own pool, which would back off for minutes after a long outage.
 """
 
 from __future__ import annotations
@@ -38,9 +38,11 @@ SERVICE_SPARE_CONNECTIONS: Final = 10  # limit
 """Connections that a service keeps for `Service.transaction`, beside those of its handlers."""
 
 SERVICE_SILENT_CONNECTION: Final = 10.0  # limit
-"""After a transaction has lasted this long, a service checks whether another server has become the
-primary, and then closes its connections to the former one. It also closes a connection whose
-``BEGIN`` has had no answer for three times as long, unless that connection waits for a lock."""
+"""Seconds after which a service checks on a transaction that is still open. If another server has
+become the primary, the service closes its connections to the former one. It also closes a
+connection whose ``BEGIN`` has had no answer for three times as long, unless that connection waits
+for a lock.
+"""
 
 _KEEPALIVE: Final = (
     "SET LOCAL tcp_keepalives_idle = 30; SET LOCAL tcp_keepalives_interval = 10;"
@@ -54,7 +56,9 @@ _RESET: Final = (
     "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; CLOSE ALL; UNLISTEN *;"
     " SELECT pg_catalog.pg_advisory_unlock_all(); DISCARD TEMP; DISCARD SEQUENCES"
 )
-"""``DISCARD ALL``, except that it keeps prepared statements and can follow ``COMMIT``."""
+"""Resets a session as ``DISCARD ALL`` does. Unlike that command, these statements keep prepared
+statements, and can be sent in the same string as ``COMMIT``.
+"""
 
 _LOCK_WAITERS: Final = "SELECT pid FROM pg_catalog.pg_locks WHERE NOT granted"
 
@@ -62,15 +66,18 @@ _log = get_logger("client")
 
 
 class _Session(PooledSession):
-    """One connection of the pool."""
+    """The pool's record of one connection: which server it leads to, and since when it is borrowed
+    or idle.
+    """
 
     def __init__(self, info: SessionInfo, descriptor: int, pid: int) -> None:
         role = info.local.get("role", "").replace('"', '""')
         settings = _KEEPALIVE + f'; SET LOCAL ROLE "{role}"' * bool(role)
         reset = "; ".join([_RESET, *info.poolers_settings])
-        # Sending the Inbox's entry together with BEGIN (`may_join`) uses a prepared statement.
-        # Behind a pooler, each transaction may get another session, which lacks that statement. The
-        # statement also reads the Inbox, which would make serialisable transactions conflict.
+        # To save a round trip, a message's Inbox row can be inserted together with BEGIN
+        # (`may_join`), by a prepared statement. That can't work behind a pooler, where each
+        # transaction may get another server session, which lacks the statement. The statement also
+        # reads the Inbox, which would make serialisable transactions conflict.
         super().__init__(settings, reset, may_join=not (info.has_pooler or info.is_serialisable))
         self.server = info.server
         self.pid = pid
@@ -105,7 +112,7 @@ class _Session(PooledSession):
         return not poll.poll(0)
 
     def interrupt(self) -> None:
-        """Make the driver's waiting call, and each later one, fail."""
+        """Shut the socket down, so that the driver's current call and all later calls fail."""
         with suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
 
@@ -115,8 +122,8 @@ class _AsyncpgConnection(asyncpg.Connection):  # type: ignore[misc]
 
 
 class OwnPool:
-    """A pool that keeps connections open while the service runs. At other times, each connection is
-    closed after one use.
+    """The connection pool of a service that was given a PostgreSQL URL. It keeps connections open
+    while the service runs. At other times, each connection is closed after one use.
     """
 
     is_applications = False
@@ -151,7 +158,9 @@ class OwnPool:
 
     @asynccontextmanager
     async def pooling(self, size: int) -> AsyncIterator[None]:
-        """Keep connections for the time of the block."""
+        """Keep returned connections open for reuse during the block, which spans the service's
+        run.
+        """
         # An unsupported version of a driver must end the service now, at its start.
         for driver in sorted(self._drivers):
             guard_hooks.hooks_for(driver, import_module(driver).Connection)
@@ -215,14 +224,16 @@ class OwnPool:
             if pool is None:
                 connection.terminate()
             else:
-                # the pool closes the connection then, and the outcome stands
+                # If the release fails, the pool closes the connection. That must not change the
+                # outcome of the call.
                 with suppress(Exception):
                     await pool.release(connection)
 
     def _note_error(self, session: _Session, error: Exception) -> None:
-        """Close this connection and the idle ones after an error that they would all repeat."""
-        # If one connection is read-only, the others lead to the former primary too. And an error
-        # that ends the service must be confirmed on a new connection.
+        """Close this connection and all idle ones, if `error` would occur on each of them too."""
+        # If one connection is read-only, there has been a failover, and the others lead to the
+        # former primary too. A permanent Inbox error ends the service only if it occurs again on a
+        # new connection, so the retry must not get an old one.
         is_final = isinstance(error, InboxError) and not error.temporary
         if is_final or failures.is_read_only(error):
             session.interrupt()
@@ -271,8 +282,8 @@ class OwnPool:
         return session.is_reset and len(self._sessions) <= self._slots.limit
 
     async def _keep_async(self, connection: Any) -> None:
-        """Mark a returned connection as idle, or have it closed. This replaces asyncpg's own reset,
-        which takes a round trip.
+        """Note that a connection which returns to asyncpg's pool is idle, or raise to make the pool
+        close it. This replaces asyncpg's own reset of the connection, which takes a round trip.
         """
         if not self._may_keep(connection.ciphermq_session):
             raise asyncpg.InterfaceError("the connection is not kept")  # the pool closes it
@@ -300,8 +311,9 @@ class OwnPool:
     # --- connections that go silent -------------------------------------------------------------
 
     async def _watch(self) -> None:
-        """Regularly close expired and silent connections. TCP's keep-alives are not enough, because
-        a frozen server, or a proxy in front of a dead one, still answers them.
+        """Regularly close connections that have been idle for too long, or whose server no longer
+        answers. TCP's keep-alives are not enough, because a frozen server, or a proxy in front of a
+        dead one, still answers them.
         """
         while True:
             await asyncio.sleep(SERVICE_SILENT_CONNECTION / 2)
@@ -315,8 +327,9 @@ class OwnPool:
         sessions = self._sessions.copy()
         if all(each.borrowed_for(now) < SERVICE_SILENT_CONNECTION for each in sessions):
             return
-        # The Inbox's entry may be sent with ``BEGIN``. That entry waits while another replica
-        # handles a copy of its message, and such a wait is no outage.
+        # A ``BEGIN`` may carry the insert of a message's Inbox row. That insert waits for a lock
+        # while another replica handles a copy of the same message. Such a wait is no outage, so we
+        # ask which connections are waiting for a lock.
         may_wait = any(each.may_join and each.is_unanswered(now) for each in sessions)
         primary, lock_waiters = await self._ask_primary(about_locks=may_wait)
         for session in sessions:
@@ -328,8 +341,10 @@ class OwnPool:
                 self._interrupt_idle()
 
     async def _ask_primary(self, *, about_locks: bool) -> tuple[str | None, set[int]]:
-        """Return the present primary, or None if no login succeeds. With `about_locks`, also return
-        the ids of the primary's processes that wait for a lock."""
+        """Log in, and return the identifier of the server that is now the primary, or None if no
+        login succeeds. With `about_locks`, also return the ids of that server's processes that wait
+        for a lock.
+        """
         try:
             connection, info = await self.login.asyncpg(TABLES, prepares=False)
         except CipherMQError:

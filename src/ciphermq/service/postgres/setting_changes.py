@@ -1,9 +1,9 @@
-"""Finds out which of PostgreSQL's settings a statement may change, also through functions.
+"""Finds out which PostgreSQL settings a statement may change, directly or through functions.
 
-Calls that share a transaction must not inherit each other's settings. ``RESET ALL`` won't do: it
-costs each call a round trip, and drops what a pool's hook has set, such as ``app.region``, which
-PostgreSQL can't list. So settings are restored by name. Whenever the analysis is in doubt, it
-reports `UNKNOWN`.
+Calls that share a transaction must not inherit each other's settings. We can't simply run ``RESET
+ALL`` between calls. It would cost each call a round trip. It would also drop the custom settings
+that a pool's hook has made, such as ``app.region``, and PostgreSQL can't list those for us to set
+again. So settings are restored by name. Whenever the analysis is in doubt, it reports `UNKNOWN`.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 from ciphermq.client.database.guard import code_of
 
 UNKNOWN: Final = "?"
-"""Stands in for a setting's name, and means state that can't be restored, such as a temporary
-table.
+"""Reported in place of a setting's name if a statement may leave state behind that we can't
+restore, such as a temporary table.
 """
 
 _CACHED_LENGTH: Final = 4096
@@ -47,8 +47,8 @@ _HIDDEN_STATEMENT: Final = re.compile(
     + r"execute\b(?![\s(]*(?:[\w.]*format[\s(]*)?(?:e?'|\$\w*\$)[\s(]*[a-z])",
     re.S,
 )
-"""Matches an ``EXECUTE`` of dynamic SQL in a function, unless a literal shows how that SQL
-begins.
+"""Matches an ``EXECUTE`` of dynamic SQL in a function's source, which could change any setting. It
+doesn't match if the SQL begins with a string literal, because we can analyse that.
 """
 _ALIASES: Final = {"role": "role", "time": "timezone", "sche": "search_path"}
 
@@ -69,13 +69,13 @@ def _names(text: str, sets: re.Pattern[str]) -> set[str]:
 
 
 class SettingChanges:
-    """Tells what a statement changes, given the database's functions. Threads may share this
-    object.
+    """Predicts which settings a SQL statement may change, including through the database functions
+    that it calls. Threads may share this object.
     """
 
     def __init__(self, functions: Iterable[tuple[str, str, bool]] = ()) -> None:
-        """Analyse the database's `functions`. Each has a name, its source, and whether another
-        object depends on it.
+        """Analyse the database's `functions`. Each item has the function's name, its source, and
+        whether another object, such as a trigger or a view, depends on it.
         """
         changes: dict[str, set[str]] = {}
         words: dict[str, set[str]] = {}
@@ -101,8 +101,8 @@ class SettingChanges:
         call functions that the statement doesn't name.
         """
         self.opaque = min((name for name in implicit if UNKNOWN in changes[name]), default="")
-        """The name of an implicitly called function whose changes can't be restored, or empty if
-        there is none.
+        """The name of a function that any statement may call, for example through a trigger, and
+        whose changes we can't restore. This is empty if there is no such function.
         """
         self._cached = lru_cache(maxsize=512)(self._of)
 

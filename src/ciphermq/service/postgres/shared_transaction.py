@@ -1,4 +1,4 @@
-"""Isolates from each other the handler calls that share a transaction in PostgreSQL.
+"""Keeps handler calls that share a PostgreSQL transaction from affecting each other.
 
 If a call has changed settings, they are restored before the next call. A call that leaves any other
 state behind is the last of its transaction.
@@ -18,8 +18,8 @@ from ciphermq.service.database import HAS_HOOKS, CannotShare, SharedTransaction
 from ciphermq.service.postgres.setting_changes import UNKNOWN, SettingChanges
 
 _MOST_NAMES: Final = 64
-"""The most settings that are restored. The list needs a bound, since text in SQL literals can look
-like further settings.
+"""The most PostgreSQL settings that are restored between calls. We learn their names from the
+handlers' SQL, where text in a literal can look like a setting. So the list needs a limit.
 """
 
 _UNKNOWN_STATE: Final = (
@@ -39,8 +39,9 @@ _BEGIN: Final = f"""
         (SELECT count(*) FROM pg_catalog.pg_depend WHERE refobjid = pg_catalog.pg_my_temp_schema()
             AND refclassid = 'pg_catalog.pg_namespace'::regclass)
 """  # noqa: S608 - constants
-"""Selects the settings' values, a version of the functions and of what depends on them, and the
-number of the session's temporary objects.
+"""Selects three things at the start of a shared transaction: the current values of the given
+settings, a checksum that changes when a database function or its dependants change, and the number
+of the session's temporary objects.
 """
 _FUNCTIONS: Final = f"""
     SELECT proname::text, CASE WHEN prosrc = '' THEN pg_get_functiondef(oid)
@@ -49,8 +50,9 @@ _FUNCTIONS: Final = f"""
         oid IN (SELECT refobjid FROM {_DEPENDENCIES})
     FROM pg_catalog.pg_proc WHERE oid >= 16384
 """  # noqa: S608 - constants
-"""Selects the application's functions. One in a language that we can't analyse counts as changing
-everything.
+"""Selects the name and source of each of the application's database functions, and whether other
+objects depend on it. A function in a language that we can't analyse gets the source ``RESET ALL``,
+so that it counts as changing every setting.
 """
 _DEFERRED: Final = "SELECT 1 FROM pg_catalog.pg_trigger WHERE tgdeferrable AND tgfoid >= 16384"
 _RESTORE: Final = """
@@ -61,19 +63,23 @@ _RESTORE: Final = """
 
 
 class KnownSettings:
-    """What the shared transactions of one service have learnt. Threads share this object, so its
-    values are replaced and never changed."""
+    """What one service has learnt about which PostgreSQL settings its handlers change. Threads
+    share this object without a lock, so its values are replaced and never changed in place.
+    """
 
     def __init__(self) -> None:
         self.names: tuple[str, ...] = ("role", "search_path")
         self.catalog: tuple[str, SettingChanges, bool] = "", SettingChanges(), False
-        """The catalog's version, the analysis of its functions, and whether it has deferrable
-        triggers.
+        """A checksum of the database's functions, the analysis of which settings they change, and
+        whether the database has deferrable triggers. The analysis is repeated when the checksum
+        changes.
         """
 
 
 class PostgresSharedTransaction(SharedTransaction):
-    """One shared transaction, which is open on the connection of `borrowed`."""
+    """A PostgreSQL transaction in which a handler is called for several messages. It is already
+    open on the connection of `borrowed`.
+    """
 
     def __init__(
         self,
@@ -89,15 +95,18 @@ class PostgresSharedTransaction(SharedTransaction):
         self._changed: set[str] = set()
         self._savepoints = 0
         self._parts: list[BorrowedConnection] = []
-        """Each call's `part` of the connection, which has the hooks to run after the commit."""
+        """The `BorrowedConnection` of each finished call, which holds that call's commit hooks."""
         self._context_of_hooks = Context()
 
     def begin(self) -> Operation[None]:
-        """Note the settings with which each call begins."""
+        """Record the current values of the settings, so that they can be restored after each call.
+        Raises `CannotShare` if calls can't be kept apart on this connection.
+        """
         names, catalog = self._known.names, self._known.catalog
         ((values, version, temporary),) = yield Sql(_BEGIN, list(names))
-        # The catalog doesn't say which temporary tables are emptied at each commit, so we refuse
-        # all.
+        # A temporary table may be emptied at each commit, and calls that share a commit would then
+        # see each other's rows. The catalog doesn't say which tables are like that, so we refuse to
+        # share if there is any.
         if temporary:
             raise CannotShare("the connection has temporary tables, which the calls would share")
         if version != catalog[0]:
@@ -128,8 +137,8 @@ class PostgresSharedTransaction(SharedTransaction):
             await part.perform_async(self._restore())
 
     def committed_parts(self) -> list[BorrowedConnection]:
-        """Return the calls' parts after the commit, and restore the context variables that their
-        hooks expect.
+        """Return each call's `BorrowedConnection`, so that the caller can run its commit hooks.
+        This also restores the context variables of the call that has added the hooks.
         """
         for variable, value in self._context_of_hooks.items():
             variable.set(value)
@@ -146,7 +155,8 @@ class PostgresSharedTransaction(SharedTransaction):
         # The next call could roll back to an open savepoint, and so undo this call's writes.
         if self._savepoints:
             self.ends_because = "each call leaves a savepoint open"
-        # Commit hooks may read thread-local state that the next call would change.
+        # Commit hooks may read thread-local state that the next call would change. So a call that
+        # has hooks is the last of its transaction.
         if ended.has_hooks():
             self.ends_because = HAS_HOOKS
             self._context_of_hooks = copy_context()

@@ -2,8 +2,8 @@
 
 Python's driver sends ``BEGIN`` only before the first write. A savepoint before that write is a
 transaction of its own, and releasing the savepoint commits. Messages sent inside it would survive
-the application's rollback. So we begin the transaction before the savepoint. `sqlite_cursors`
-explains why the engine's cursors are watched.
+the application's rollback. So we begin the transaction before the savepoint. This module also
+tracks the engine's open cursors, for the reason that `orm.sqlite_cursors` gives.
 """
 
 from __future__ import annotations
@@ -30,16 +30,20 @@ _IN_MEMORY: Final = (None, "", ":memory:")
 
 _engines: WeakSet[Any] = WeakSet()
 _watched: WeakSet[Any] = WeakSet()
-"""The services' `database` arguments whose sessions have our listener."""
+"""The objects given as a service's `database` whose sessions already have our `after_begin`
+listener.
+"""
 _installing = threading.Lock()
 
 _log = get_logger("client")
 
 
 def install(where: Any) -> None:
-    """Prepare the engine of a service's `database`, now or whenever its sessions get one.
+    """Add our SQLite listeners to the engine of a service's `database`. If its sessions have no
+    engine yet, do that when they first begin a transaction.
 
-    A view may make a savepoint before it first uses the service, so this can't wait for a send.
+    This can't wait until the first send, because a view may make a savepoint before it uses the
+    service.
     """
     where = failures.unwrapped(where)
     scoped = where.session if flask_apps.is_extension(where) else where
@@ -68,8 +72,8 @@ def _makes_blocking_sessions(factory: Any) -> bool:
 
 
 def _finder(weak_where: ref[Any]) -> Callable[[object, object, Any], None]:
-    """Return an `after_begin` listener that prepares a session's engine. The listener refers to the
-    service's `database` weakly, so as not to keep it alive.
+    """Return an `after_begin` listener that calls `prepare_engine` for the engine of the service's
+    `database`. The listener refers to that `database` weakly, so as not to keep it alive.
     """
 
     def session_began(_session: object, _transaction: object, connection: Any) -> None:
@@ -88,7 +92,9 @@ def _finder(weak_where: ref[Any]) -> Callable[[object, object, Any], None]:
 
 
 def prepare_engine(engine: Any) -> None:
-    """Add the listeners, if this is a blocking engine for SQLite. Idempotent."""
+    """Add our listeners for savepoints and cursors, if `engine` is a blocking engine for SQLite.
+    Idempotent.
+    """
     if engine in _engines or engine.dialect.name != "sqlite" or engine.dialect.is_async:
         return
     event = import_module("sqlalchemy.event")
@@ -102,8 +108,8 @@ def prepare_engine(engine: Any) -> None:
 
 def _before_savepoint(connection: Any, _name: object) -> None:
     if write_would_begin(connection.connection.driver_connection):
-        # A SQLite transaction that reads first can't wait for the write lock later, so we take the
-        # lock now.
+        # If a SQLite transaction reads first, its later write fails at once when another connection
+        # has written in between. So we take the write lock at the start.
         connection.exec_driver_sql("BEGIN IMMEDIATE")
 
 

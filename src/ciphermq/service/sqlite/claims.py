@@ -1,4 +1,5 @@
-"""A service's claims in SQLite. All workers are on one machine, whose clock is the database's.
+"""Stores a service's claims (leases on messages) in SQLite. All workers run on one machine, so
+expiry follows that machine's clock.
 
 A renewal needs SQLite's write lock, which the application may hold for longer than a claim lasts.
 When the lock is free again, another worker could get it first, and find the claim expired. So a
@@ -31,7 +32,9 @@ from ciphermq.service.sqlite.handler_queue import HandlerQueue
 
 
 class SqliteClaims(ClaimStore):
-    """The claims of all workers that share one file. Each transaction has its own connection."""
+    """The claims (leases on messages) of all workers that share one SQLite file. Each transaction
+    opens its own connection.
+    """
 
     def __init__(
         self,
@@ -66,7 +69,8 @@ class SqliteClaims(ClaimStore):
     def record(self, claim: Claim, message: Message) -> bool:
         work = [(message.origin, message.bits)]
         with self._queued_transaction() as store:
-            # The sender may have reused the id for another batch, which was done during this call.
+            # During the call, a different message with the same id may have been recorded as done.
+            # That conflict must not keep us from deleting the claim.
             with suppress(DuplicateConflict):
                 _inbox_tables(store).mark_all(work)
             sqlite_streams.add(store, sightings_of(work))
@@ -88,7 +92,9 @@ class SqliteClaims(ClaimStore):
             yield
 
     def _has_renewal(self) -> bool:
-        """Return whether a live worker is waiting to renew its claims."""
+        """Return whether a live worker is trying to renew its claims. Such a worker holds a shared
+        lock on the file ``DATABASE.claims``.
+        """
         try:
             with self._locking(fcntl.LOCK_EX | fcntl.LOCK_NB):
                 return False
@@ -110,8 +116,8 @@ class SqliteClaims(ClaimStore):
 
     @contextmanager
     def _queued_transaction(self) -> Iterator[DurableStore]:
-        """Begin a transaction in the handlers' queue, which leaves gaps for the application's
-        writes during a backlog.
+        """Open a write transaction, after waiting in turn with the handlers' transactions.
+        `HandlerQueue` pauses regularly during a backlog, so that the application can write too.
         """
         with (
             self._connect() as store,

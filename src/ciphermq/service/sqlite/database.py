@@ -39,18 +39,21 @@ from ciphermq.service.sqlite.writers import WriterQueue
 T = TypeVar("T")
 
 _LONGEST_QUEUE: Final = 3600.0
-"""Seconds that a call may wait for other handlers before its own timeout begins. `HandlerQueue`
-ends that wait much sooner if the queue stops moving."""
+"""Seconds that a call may wait for other handlers' transactions before its own timeout begins. If
+those transactions make no progress, `HandlerQueue` ends the wait much sooner.
+"""
 
 _writing: ContextVar[Sequence[object]] = ContextVar("ciphermq_writing", default=())
 
 
 class SqliteDatabase(ServiceDatabase):
-    """One file, with the application's tables, the Inbox and the Outbox."""
+    """One SQLite file, which holds the application's tables, the Inbox and the Outbox."""
 
     is_local = True
     is_guest: ClassVar[bool]
-    """Whether the file keeps the permissions that the application has given it."""
+    """Whether the file belongs to the application's ORM, so that we leave its permissions as they
+    are.
+    """
 
     def __init__(self, identity: Callable[[], Identity], receipts: Receipts) -> None:
         super().__init__(identity, receipts)
@@ -58,7 +61,9 @@ class SqliteDatabase(ServiceDatabase):
         self._opened_file: FileIdentity | None = None
         self._handlers = HandlerQueue()
         self._slow_queues: set[str] = set()
-        """The queues whose handlers have been warned of for holding the write lock."""
+        """The queues for whose handler we have already logged that it holds the write lock for too
+        long.
+        """
 
     @abstractmethod
     def _file(self) -> Path:
@@ -74,7 +79,9 @@ class SqliteDatabase(ServiceDatabase):
             self._opened_file.check(failure)
 
     def _checking_file(self, inbox: Inbox) -> Inbox:
-        """Make `inbox` check the file before it lets a message be acked, and return `inbox`."""
+        """Make `inbox` check, before it lets a message be acked, that the database file has not
+        been deleted or replaced. Return `inbox`.
+        """
         inbox.durable_store.check_file = self.check_not_replaced
         return inbox
 
@@ -83,8 +90,8 @@ class SqliteDatabase(ServiceDatabase):
         self.check_not_replaced(StoreError)
         if not self._file().parent.is_dir():
             raise UsageError(f"the directory of the database {self._file()} doesn't exist")
-        # The store is `movable`, because a web framework may enter a transaction, use it and leave
-        # it in three different threads.
+        # With `movable`, the connection may pass from thread to thread. A web framework may enter a
+        # transaction, use it and leave it in three different threads.
         return closing(
             SqliteStore(
                 self._file(),
@@ -159,7 +166,9 @@ class SqliteDatabase(ServiceDatabase):
 
     @contextmanager
     def _only_handler(self, inbox: Inbox, call: HandlerCall) -> Iterator[None]:
-        """Keep the other handlers waiting during the block of a call's transaction."""
+        """Wait until no other handler is writing, and keep the other handlers waiting during the
+        block. The wait doesn't count towards the call's timeout.
+        """
         store = inbox.durable_store
         call.restart_timeout(after=_LONGEST_QUEUE)
         with self._handlers.first(
@@ -179,7 +188,8 @@ class SqliteDatabase(ServiceDatabase):
         try:
             yield
         finally:
-            # Commit hooks run in copies of the context, which still refer to this list.
+            # Commit hooks run in copies of the context, which still refer to this list. We empty
+            # it, so that a hook may open a new transaction.
             held.clear()
             _writing.set(former)
 
@@ -193,8 +203,9 @@ class SqliteDatabase(ServiceDatabase):
         with rows_as_tuples(db):
             store = self._store_on(db)
             added = self._outbox.add(store, message, options)
-            # Mark the Outbox as a service's at every send, because a rollback removes the mark, and
-            # `open` never runs for a service that only sends.
+            # Record in the database that a service uses this Outbox. We do that at every send,
+            # because a rollback removes the record, and `open` never runs in a process that only
+            # sends.
             perform_on(store, rejected_messages.mark_as_services())
         self._sends += 1
         return added
@@ -210,8 +221,9 @@ class SqliteDatabase(ServiceDatabase):
             store = SqliteStore(
                 db, name="outbox", schema=SCHEMA, failure=StoreError, claim=self._check, joins=True
             )
-            # Cache the store only on the service's own connections. On other connections, a
-            # rollback may remove the tables again.
+            # Cache the `SqliteStore` only on the service's own connections. On the application's
+            # connections, the store may have just created the Outbox's tables in a transaction that
+            # is later rolled back.
             if hasattr(db, "outbox_store"):
                 db.outbox_store = store
         self._check(store.path)

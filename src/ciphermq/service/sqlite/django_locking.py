@@ -1,9 +1,9 @@
 """Lets Django's views wait for SQLite's write lock, for which a service now competes.
 
 `atomic` sends a plain ``BEGIN``. If such a transaction reads first, and a handler or the relay then
-writes, its own first write fails at once with "database is locked". ``BEGIN IMMEDIATE`` waits.
-A project that has set Django's option ``transaction_mode`` keeps its choice. `sqlite_cursors`
-explains why the connection's cursors are watched.
+writes, its own first write fails at once with "database is locked". ``BEGIN IMMEDIATE`` waits. A
+project that has set Django's option ``transaction_mode`` keeps its choice. This module also tracks
+the connection's open cursors, for the reason that `orm.sqlite_cursors` gives.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ _log = get_logger("client")
 
 
 def install(alias: str) -> None:
-    """Prepare the current and future connections of a Django alias, if they use SQLite.
-    Idempotent.
+    """Call `prepare_connection` for the current and future connections of a Django database alias,
+    if they use SQLite. Idempotent.
     """
     _aliases.add(alias)
     import_module("django.db.backends.signals").connection_created.connect(_connected)
@@ -44,13 +44,15 @@ def prepare_connection(connection: Any) -> None:
     if settings["ATOMIC_REQUESTS"] and not (is_deferred or connection.is_in_memory_db()):
         _warn_of_atomic_requests(connection.alias)
     if not any(isinstance(each, _Statements) for each in connection.execute_wrappers):
-        # Insert first, because Django removes the last wrapper when an `execute_wrapper` block
-        # ends.
+        # Insert our wrapper at the front. When an application's `execute_wrapper` block ends,
+        # Django removes the last wrapper in the list, which must not be ours.
         connection.execute_wrappers.insert(0, _Statements())
 
 
 class _Statements:
-    """Django's execute wrapper for one connection: makes BEGIN immediate, and watches cursors."""
+    """An execute wrapper for one Django connection. It turns ``BEGIN`` into ``BEGIN IMMEDIATE``,
+    and makes open cursors read their remaining rows before a write.
+    """
 
     def __init__(self) -> None:
         self._cursors = OpenCursors()

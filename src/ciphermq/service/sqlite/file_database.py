@@ -1,4 +1,6 @@
-"""A service that is given a SQLite file. Each thread has a connection of its own."""
+"""The database of a service that is given a SQLite file, without an ORM. Each thread has a
+connection of its own.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +46,10 @@ class SqliteFileDatabase(SqliteDatabase):
         return self._path
 
     def _set_up(self, db: Any) -> None:
-        """Run the application's `on_connect` hooks. Our own queries need tuples, so the
-        application's row factory is set aside until the application gets the connection.
+        """Run the application's `on_connect` hooks on a new connection.
+
+        A hook may set a row factory, but our own queries need tuples. So that factory is kept in
+        `applications_rows`, and is in force only while the application uses the connection.
         """
         for function in self._on_connect:
             function(db)
@@ -123,7 +127,9 @@ class SqliteFileDatabase(SqliteDatabase):
 
 
 class SqliteSharedTransaction(SharedTransaction):
-    """The calls that share one transaction on `db`."""
+    """A transaction on the SQLite connection `db`, in which a handler is called for one or more
+    messages.
+    """
 
     def __init__(self, database: SqliteDatabase, db: Any, guard: SqliteGuard) -> None:
         super().__init__()

@@ -17,7 +17,7 @@ _files_of_engines: WeakKeyDictionary[Any, FileIdentity] = WeakKeyDictionary()
 
 
 class FileIdentity:
-    """The file that a path led to when the service opened its database.
+    """Remembers, by its inode, which file a path led to when the service opened its database.
 
     A file system may give a deleted file's inode to a new file, but not while a connection has
     the deleted file open. This class holds no descriptor itself, because closing a descriptor would
@@ -38,7 +38,9 @@ class FileIdentity:
             return False  # a failing disk is reported by the next write, and may recover
 
     def check(self, failure: Failure) -> None:
-        """Raise the error that `failure` makes if the path no longer leads to the same file."""
+        """Raise `failure(text)` if the path no longer leads to the file that the service has
+        opened.
+        """
         if self.is_replaced():
             raise failure(
                 f"the database {self._path} was deleted, moved or replaced while the service was "
@@ -47,7 +49,7 @@ class FileIdentity:
 
 
 def renew_stale_pool(engine: Any, file: FileIdentity) -> None:
-    """Close the pooled connections of a SQLAlchemy engine if they lead to a former file.
+    """Close a SQLAlchemy engine's pooled connections if their database file has been replaced.
 
     An engine outlives a service's run. If the service starts again in the same process, the pool
     still has connections to the file of the previous run.

@@ -1,8 +1,9 @@
 """Stops the application from ending a SQLite transaction that the service must commit.
 
-If a handler committed by itself, its writes would lack the Inbox's entry, and be repeated at each
-attempt. The same holds for writes after a rollback. SQLite can also roll back by itself: for
-``INSERT OR ROLLBACK``, a trigger's ``RAISE(ROLLBACK)`` or a full disk.
+If a handler committed by itself, its writes could be stored without the Inbox row that records the
+message as done, and be repeated at each attempt. The same holds for writes after a rollback. SQLite
+can also roll back by itself: for ``INSERT OR ROLLBACK``, a trigger's ``RAISE(ROLLBACK)`` or a full
+disk.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ _ENDED: Final = (
     "written: don't catch that error, or use ABORT in place of ROLLBACK in the SQL that raises it"
 )
 _STEPS: Final = 100_000
-"""Instructions of SQLite between two checks for a cancellation: about a millisecond."""
+"""How many instructions SQLite's virtual machine runs between two checks for a cancellation. This
+many take about a millisecond.
+"""
 _SAVEPOINT: Final = re.compile(r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:(savepoint)|release)\b", re.I | re.S)
 _OFF: Final = ("0", "false", "no", "off")
 _REFUSALS: Final = (sqlite3.SQLITE_AUTH, sqlite3.SQLITE_INTERRUPT)
@@ -52,8 +55,8 @@ class SqliteGuard:
         self.savepoints = 0
         """How many savepoints were created, minus how many were released."""
         self.defers_keys = False
-        """Whether `PRAGMA defer_foreign_keys` was set, the only setting that lasts until the
-        commit.
+        """Whether `PRAGMA defer_foreign_keys` was set. It is the only setting that lasts until the
+        commit, and would apply to later calls in the same transaction.
         """
         self._db = db
         self._may_commit = may_commit
@@ -61,7 +64,9 @@ class SqliteGuard:
 
     @property
     def has_state(self) -> bool:
-        """Whether a call has left something behind that would reach the next call."""
+        """Whether a handler call has left state behind, such as an open savepoint, that would
+        affect the next call in the same transaction.
+        """
         return bool(self.refusal or self.savepoints or self.defers_keys)
 
     def authorise(self, action: int, first: str | None, second: str | None, *_: object) -> int:
@@ -110,10 +115,12 @@ class SqliteGuard:
 def guarding(
     db: sqlite3.Connection, rows: Any, *, owner: Any, may_commit: bool = False
 ) -> Iterator[SqliteGuard]:
-    """Guard `db` while the application uses it, and give it the row factory `rows`.
+    """Keep the application from committing or rolling back `db` during the block, and give `db` the
+    row factory `rows`.
 
-    `owner` is what the application could close: the connection, or an ORM's object around it.
-    Raises `UsageError` if anything was refused, even if the block has caught that error.
+    `owner` is the object whose `close` the application could call, and which is refused too: the
+    connection, or an ORM's object around it. Raises `UsageError` if anything was refused, even if
+    the block has caught that error.
     """
     guard = SqliteGuard(db, may_commit)
     db.set_authorizer(guard.authorise)

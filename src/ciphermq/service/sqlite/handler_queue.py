@@ -1,8 +1,9 @@
-"""Lets a file's handlers write one after another, and leave gaps for the application's writes.
+"""Makes handlers write to a SQLite file one at a time, with pauses for the application's writes.
 
 SQLite has no queue for its write lock: a waiting writer tries again every 0.1 s. A handler with a
 backlog takes the lock again at once, so a view would never get it. So the handlers pause regularly.
-They wait for each other here and not in SQLite, or one handler would use up another's pause.
+The handlers wait for each other in this queue, and not in SQLite. Otherwise one handler would take
+the lock during another's pause.
 """
 
 from __future__ import annotations
@@ -19,20 +20,22 @@ from typing import Final
 from ciphermq._common import clock, threads
 
 _LONGEST_RUN: Final = 2.0
-"""Seconds for which handlers work between two pauses. By default, a web view waits only five
-seconds for the write lock.
+"""Seconds for which handlers may keep the write lock busy before they pause for other writers. By
+default, a web view waits only five seconds for that lock.
 """
 _PAUSE: Final = 0.11
 _MOST_PAUSES: Final = 3
-"""The most pauses in a row. If somebody wrote during a pause, the pause is repeated, because other
-writers may have missed their chance.
+"""The most pauses in a row that handlers make for other writers. If another connection has written
+during a pause, the pause is repeated, because further writers may still be waiting.
 """
 _LONGEST_WAIT: Final = 10.0
-"""Seconds that a handler waits behind one slow handler. After that it waits in SQLite instead,
-whose timeout is reported as an outage.
+"""Seconds that a handler waits in this queue behind one slow handler. After that it waits for
+SQLite's write lock instead, and a timeout there is reported as an outage.
 """
 _POLL: Final = 0.01
-"""Seconds between two attempts to get the lock that other processes' handlers share."""
+"""Seconds between two attempts to get the file lock by which the handlers of different processes
+take turns.
+"""
 
 
 class HandlerQueue:
@@ -49,7 +52,9 @@ class HandlerQueue:
 
     @contextmanager
     def first(self, file: Path, data_version: Callable[[], object]) -> Iterator[None]:
-        """Wait for the other handlers, pause if that is due, and keep them out during the block.
+        """Wait for this handler's turn to write, and keep the other handlers waiting during the
+        block. If handlers have been writing for long, first pause so that the application can
+        write.
 
         `data_version` returns a value that changes when another connection has committed.
         """
@@ -78,7 +83,8 @@ class HandlerQueue:
             self._tickets[0].set()
         try:
             head = None
-            # Keep waiting only as long as the queue moves.
+            # Keep waiting only as long as the queue moves. If the same handler is still first after
+            # `_LONGEST_WAIT`, we go on without our turn.
             while not ticket.is_set() and self._tickets[0] is not head:
                 head = self._tickets[0]
                 ticket.wait(_LONGEST_WAIT)
@@ -123,7 +129,9 @@ def _first_among_processes(file: Path) -> Iterator[None]:
 
 
 def _wait_for_lock(descriptor: int) -> None:
-    """Try to get the lock. Only fairness depends on it, so a handler can go on without it."""
+    """Try for a while to lock the file exclusively. The lock only makes processes take turns
+    fairly, so a handler can go on without it.
+    """
     deadline = clock.source.monotonic() + _LONGEST_WAIT
     while clock.source.monotonic() < deadline:
         try:

@@ -17,8 +17,10 @@ _log = get_logger("client")
 
 
 class WriteLockWatch:
-    """The block in which a call holds the write lock. `warned` has the queues whose handlers have
-    had their one warning.
+    """A context manager around a handler call that holds SQLite's write lock. It logs a warning if
+    the call takes too long.
+
+    Each queue gets only one such warning. `warned` holds the queues that have had theirs.
     """
 
     def __init__(self, call: HandlerCall, warned: set[str]) -> None:

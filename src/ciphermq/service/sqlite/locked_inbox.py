@@ -18,7 +18,9 @@ T = TypeVar("T")
 
 
 class LockedInbox(Inbox):
-    """Lets one thread at a time use the connection, in the methods that a receiver calls."""
+    """An Inbox whose SQLite connection several threads can share. The methods that a receiver calls
+    take a lock, so that one thread at a time uses the connection.
+    """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection_lock = threading.RLock()

@@ -1,8 +1,8 @@
 """A service's database in SQLite, on the connections of Django or SQLAlchemy.
 
-The Inbox begins and commits on the driver's connection, as it does without an ORM. The ORM's own
-transaction encloses the Inbox's. The ORM finds nothing left to commit, but its transaction allows
-savepoints and runs the commit hooks.
+The Inbox begins and commits its transaction directly on the `sqlite3` connection, as it does
+without an ORM. We also open one of the ORM's transactions around it. The ORM then finds nothing
+left to commit, but it needs that transaction to allow savepoints and to run the commit hooks.
 """
 
 from __future__ import annotations
@@ -90,8 +90,8 @@ class SqliteOrmDatabase(SqliteDatabase):
         return self._found
 
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
-        """Check `is_async` only. Any `concurrency` is accepted, since the same code may run on
-        PostgreSQL in production.
+        """Raise `UsageError` if the function is async. Any `concurrency` is accepted, although
+        SQLite runs one call at a time, because the same code may run on PostgreSQL in production.
         """
         self._source.check(is_async=is_async)
 
@@ -143,7 +143,8 @@ class SqliteOrmDatabase(SqliteDatabase):
             ):
                 yield (shared := _OrmSharedTransaction(self, borrowed, guard))
                 work.keep_first(shared.count)
-            # let other handlers run: the hooks may be slow, and hold no lock
+            # The transaction has committed, so let other handlers run. The commit hooks that follow
+            # may be slow, and need no write lock.
             among_handlers.close()
             shared.committed()
 
@@ -178,7 +179,9 @@ class SqliteOrmDatabase(SqliteDatabase):
                 raise
 
     def without_entry(self, connection: object) -> AbstractContextManager[object]:
-        """Open a guarded transaction without an Inbox entry. This is the `Begin` for SQLite."""
+        """Open a SQLite transaction that the application can't commit early, and that records no
+        message in the Inbox.
+        """
 
         @contextmanager
         def begin(raw: sqlite3.Connection) -> Iterator[None]:
@@ -193,7 +196,9 @@ class SqliteOrmDatabase(SqliteDatabase):
     def _begun(
         self, connection: Any, begin: Callable[[sqlite3.Connection], AbstractContextManager[object]]
     ) -> Iterator[SqliteGuard]:
-        """Open a guarded transaction, and commit it if the block ends without an error."""
+        """Open a transaction that the application can't end early, and commit it if the block ends
+        without an error.
+        """
         raw = sqlite_connection(connection)
         rows = raw.row_factory
         with (
@@ -222,14 +227,16 @@ class SqliteOrmDatabase(SqliteDatabase):
                 )
         elif hasattr(connection, "engine"):
             is_sources = isinstance(source, AlchemySource) and connection.engine is source.engine
-            # without a transaction, its `commit` would do nothing
+            # SQLAlchemy must know of a transaction, or the application's `commit()` would do
+            # nothing.
             if not connection.in_transaction():
                 connection.begin()
             prepare_engine(connection.engine)  # it may be a second engine for the same file
             read_ahead_on(connection)
         else:
             is_sources = False
-        # Learn the file from this connection, because the pool may have no second one to ask.
+        # Find the database's file through this connection. `_file` would borrow a second
+        # connection, and the pool may have none to spare.
         if is_sources and self._found is None:
             self._found = _file_of(raw)
         added = super().add(raw, message, options)
@@ -266,15 +273,17 @@ class _OrmSharedTransaction(SharedTransaction):
         refuse_async("define the handler without `async`")
 
     def committed(self) -> None:
-        """Close the calls' sessions, and run the hooks, which only the last call can have."""
+        """After the commit, close each call's session, and run the commit hooks. Only the last call
+        can have hooks, because a call with hooks ends a shared transaction.
+        """
         for part in self._parts:
             self._context_of_hooks.run(part.committed)
 
 
 @contextmanager
 def _orm_transaction(connection: Any, raw: Any) -> Iterator[None]:
-    """Open the ORM's transaction, but leave the driver's connection outside any transaction, so
-    that the store can begin its own.
+    """Open the ORM's transaction, but leave the `sqlite3` connection outside any transaction, so
+    that the Inbox or the Outbox can begin its own.
     """
     # Python 3.12 added `autocommit`. If it is False, the driver always has a transaction open.
     is_always_open = getattr(raw, "autocommit", None) is False
@@ -289,8 +298,9 @@ def _orm_transaction(connection: Any, raw: Any) -> Iterator[None]:
                     stack.enter_context(atomic(connection.alias))
                 else:
                     stack.enter_context(connection.begin())
-                # End the driver's transaction, because the store can make its commit durable only
-                # if it starts outside one.
+                # The ORM has sent BEGIN, or the driver keeps a transaction open. We end that
+                # transaction, because the Inbox or the Outbox can make its commit durable only if
+                # it begins the transaction itself.
                 if is_always_open:
                     raw.autocommit = True
                     stack.callback(setattr, raw, "autocommit", False)

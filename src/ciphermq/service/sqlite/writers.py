@@ -1,4 +1,6 @@
-"""Lets a process's transactions on one SQLite file wait in turn, without starving a web server."""
+"""Makes a process's `Service.transaction` blocks on one SQLite file wait for each other, without
+using up a web server's threads.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +16,8 @@ from ciphermq.errors import StoreError
 
 
 class WriterQueue:
-    """A lock for the process's writers. SQLite's own waiting writers poll, so one of many may never
-    get the write lock.
+    """A lock that lets one of the process's transactions write at a time. SQLite's own waiting
+    writers only poll for its write lock, so one of many may never get it.
     """
 
     def __init__(self) -> None:
