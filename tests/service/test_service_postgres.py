@@ -189,6 +189,28 @@ def test_a_message_that_always_times_out_is_one_dead_letter(database, broker, sh
     assert dead_letters(broker) == [("timeout", "")]
 
 
+def test_the_claims_are_in_the_schema_of_the_inbox(database, broker):
+    def start():
+        member = Service("billing", database="unused.db")
+        member.handler(senders="shop", transaction=False)(notify)
+        broker.run(member, database=f"{database.url}?options=-csearch_path%3Da,public")
+        broker._services[-1].close()
+
+    def notify(order: Order):
+        raise AssertionError("no message was sent")
+
+    database.execute(PostgresInbox.schema_sql() + "CREATE SCHEMA a")
+    try:
+        start()
+        find = "SELECT schemaname FROM pg_tables WHERE tablename = 'ciphermq_claims'"
+        assert database.rows(find) == [("public",)]
+        database.execute("SET search_path = a;" + Service.schema_sql(since=1))
+        with pytest.raises(InboxError, match="claims is in the schema a, and the Inbox is in pub"):
+            start()
+    finally:
+        database.execute("DROP SCHEMA a CASCADE")
+
+
 def test_members_of_a_group_share_an_inbox_and_no_outbox(database, broker, shop):
     with PostgresInbox(database.url) as inbox:
         inbox.create_tables()

@@ -21,6 +21,8 @@ from ciphermq.service.claims.store import ClaimStore
 from ciphermq.service.claims.table import Claim
 
 _NO_PRIVILEGE: Final = "42501"
+_MAY_CREATE: Final = "SELECT 1 WHERE has_schema_privilege($1::text::regnamespace, 'CREATE')"
+_SET_PATH: Final = "SELECT set_config('search_path', $1::text, true)"
 
 
 class _ClaimTables(TableSet):
@@ -31,6 +33,22 @@ class _ClaimTables(TableSet):
             "`Service.schema_sql(since=1)` in a migration, or Django's `migrate`, and grant the "
             "service's role its rights on the tables ciphermq_claim*"
         )
+
+    def create(self) -> Operation[None]:
+        """Create the tables in the Inbox's schema.
+
+        The members of a group each have a schema of their own, and share an Inbox in a later schema
+        of their search paths. They must share their claims too.
+        """
+        ((path,),) = yield Sql("SELECT current_setting('search_path')")
+        inbox = yield from _schema_of("ciphermq_inbox_done")
+        is_missing = (yield from _schema_of("ciphermq_claims")) is None
+        # Django's `migrate` also runs this for projects without such handlers, and must not fail
+        # for lack of a privilege on the Inbox's schema.
+        if inbox is not None and is_missing and (yield Sql(_MAY_CREATE, inbox)):
+            yield Sql(_SET_PATH, inbox)
+        yield from super().create()
+        yield Sql(_SET_PATH, path)
 
 
 CLAIM_TABLES: Final = _ClaimTables("claim", table.SCHEMA, failure=InboxError)
@@ -53,6 +71,15 @@ class PostgresClaims(ClaimStore):
                 reason = failures.reason(error.__cause__ or error)
                 raise InboxError(f"{CLAIM_TABLES.remedy} ({reason})") from error
             connection.run(_prune())  # also reveals a missing privilege at the start
+            inbox = connection.run(_schema_of("ciphermq_inbox_done"))
+            claims = connection.run(_schema_of("ciphermq_claims"))
+        if claims != inbox:
+            raise InboxError(
+                f"the table of claims is in the schema {claims}, and the Inbox is in {inbox}, so "
+                "workers that share the Inbox may not see each other's claims: run `DROP TABLE "
+                f"{claims}.ciphermq_claims, {claims}.ciphermq_claim_schema`, and then "
+                f"`Service.schema_sql(since=1)` with the search_path {inbox}"
+            )
 
     def take(self, claim: Claim, message: Message) -> Known | None:
         return self._connection.run(_take(claim, message))
@@ -93,6 +120,16 @@ def _renew(claims: Sequence[Claim]) -> Operation[None]:
 
 def _prune() -> Operation[None]:
     yield from table.prune((yield from _now_ms()))
+
+
+def _schema_of(name: str) -> Operation[str | None]:
+    """Return the quoted schema in which the search path finds a table, or None if it finds none."""
+    rows = yield Sql(
+        "SELECT relnamespace::regnamespace::text FROM pg_catalog.pg_class"
+        " WHERE oid = to_regclass($1::text)",
+        name,
+    )
+    return rows[0][0] if rows else None
 
 
 def _now_ms() -> Operation[int]:
