@@ -60,6 +60,19 @@ def job(what: str, db):
     if what == "fails":
         raise KeyError
 
+@service.handler(senders="app", topic="plain", transaction=False)
+def slow_job(what: str):
+    for each in (what, "undone"):
+        with transaction.atomic():
+            transaction.on_commit(lambda each=each: events.append(f"after {each}"))
+            transaction.set_rollback(each == "undone")
+    if what == "fails":
+        raise KeyError
+
+@service.handler(senders="app", topic="async", transaction=False)
+async def slow_async_job(what: str):
+    await sync_to_async(slow_job)(what)
+
 def view(request):
     service.send(connection, "view", to="app")
     return HttpResponse()
@@ -100,6 +113,17 @@ class Cases:
             inline.run_until_idle(service)
         assert events == ["first", "after first", "second", "after second", "fails"], events
         assert Note.objects.filter(app_label="note").count() == 2
+
+    async def test_hooks_of_a_handler_without_a_transaction(self):
+        send = sync_to_async(transaction.atomic(service.send))
+        for topic in ("plain", "async"):
+            events.clear()
+            with InlineBroker() as inline:
+                for what in ("first", "fails"):
+                    await send(connection, what, to="app", topic=topic)
+                with self.assertRaises(KeyError):
+                    await inline.run_until_idle_async(service)
+            assert events == ["after first", "after fails"], (topic, events)
 
     async def test_async(self):
         with InlineBroker() as inline:
@@ -150,5 +174,5 @@ def test_a_projects_tests_pass(tmp_path, request, vendor, runner, processes, sta
         (tmp_path / f"{name}.py").write_text(source)
     command = [sys.executable, "manage.py", "test", f"--parallel={processes}", start_method]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, "Ran 12 tests" in done.stderr) == (0, True), done.stdout + done.stderr
+    assert (done.returncode, "Ran 14 tests" in done.stderr) == (0, True), done.stdout + done.stderr
     assert ("the project's runner" in done.stdout) == (runner == "runner.Own")

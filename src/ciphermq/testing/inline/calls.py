@@ -66,7 +66,8 @@ class InlineCall(HandlerCaller):
         with self._settling(is_async=False) as message:
             if not self._handler.has_transaction:
                 with as_in_view(self._inline.orm()):
-                    self._handle(self._decode(message), None, message)
+                    with self._inline.with_commit_hooks():
+                        self._handle(self._decode(message), None, message)
                     self._copy.outcome = "done"  # even if the clean-up fails
                 return
             with self._inline.calling() as db:
@@ -78,7 +79,8 @@ class InlineCall(HandlerCaller):
         with self._settling(is_async=True) as message:
             if not self._handler.has_transaction:
                 async with as_in_async_view(self._inline.orm()):
-                    await self._handle_async(self._decode(message), None, message)
+                    async with self._inline.with_commit_hooks_async():
+                        await self._handle_async(self._decode(message), None, message)
                     self._copy.outcome = "done"  # even if the clean-up fails
                 return
             async with self._inline.calling_async() as db:

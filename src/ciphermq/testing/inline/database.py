@@ -248,6 +248,30 @@ class InlineDatabase:
                 with self._taking_over():
                     yield db
 
+    def with_commit_hooks(self) -> AbstractContextManager[None]:
+        """Return a block for a function with `transaction=False`. Django's `on_commit` hooks run at
+        its end, if the test's transaction has held them back.
+        """
+        if isinstance(source := self.orm(), DjangoSource):
+            return _running_commit_hooks(source.connection())
+        return nullcontext()
+
+    @asynccontextmanager
+    async def with_commit_hooks_async(self) -> AsyncIterator[None]:
+        """Do what `with_commit_hooks` does, in the thread in which an async function uses Django's
+        ORM.
+        """
+        if not isinstance(source := self.orm(), DjangoSource):
+            yield
+            return
+        in_orm_thread, hooks = import_module("asgiref.sync").sync_to_async, ExitStack()
+        connection = await in_orm_thread(source.connection)()
+        await in_orm_thread(hooks.enter_context)(_running_commit_hooks(connection))
+        try:
+            yield
+        finally:
+            await in_orm_thread(hooks.close)()
+
     @contextmanager
     def _in_test(self, connection: Any, *, encloses: bool) -> Iterator[Any]:
         is_alchemy = failures.library(connection) == "sqlalchemy"
