@@ -1,8 +1,9 @@
 """Makes the calls of a handler with `transaction=False`, each under a claim on its message.
 
-`ClaimedCaller.call` shows the whole call. It always runs in a worker thread, because taking the
-claim and recording the message block. For a coroutine function, that thread waits while the
-function runs in the service's event loop.
+A claim is a lease in the database that keeps other workers from handling the same message.
+`ClaimedCaller.call` shows the whole call. That method always runs in a worker thread, because
+taking the claim and recording the message as done both block. For a coroutine function, the thread
+waits while the function runs in the service's event loop.
 """
 
 from __future__ import annotations
@@ -45,19 +46,19 @@ from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.orm.view_scope import as_in_async_view, as_in_view
 
 _LONGEST_COPY_DELAY: Final = 10.0
-"""The most seconds for which a copy is requeued when it meets a claim. With this delay, a dead
-worker's call is repeated within a minute.
+"""The longest delay, in seconds, with which a delivery is requeued because another call holds the
+claim on its message. If that call's worker has died, the call is then repeated within a minute.
 """
 
 _log = get_logger("client")
 
 
 class ClaimedMessage(HandlerMessage):
-    """The message of a call with `transaction=False`.
+    """The message that a handler with `transaction=False` gets.
 
-    The receiver takes a message away from a call that has timed out, but this kind of call is still
-    recorded if it returns. So the handler's own ack, nack or reject is noted here, whatever the
-    receiver has done meanwhile.
+    When a call times out, the receiver requeues its message. But a call without a transaction can't
+    be rolled back, so it is still recorded as done if it returns later. This class therefore notes
+    the handler's own ack, nack or reject, whatever the receiver has done meanwhile.
     """
 
     __slots__ = ("_is_acked",)
@@ -85,10 +86,11 @@ class ClaimedMessage(HandlerMessage):
 
 
 class ClaimedCaller(HandlerCaller):
-    """Makes and settles the calls of one handler. Create this object in the service's event loop.
+    """Makes and settles the calls of one handler with `transaction=False`.
 
-    These calls don't share their `slots` with the handlers that have a transaction. Otherwise calls
-    that need no connection could keep those handlers waiting.
+    Create this object in the service's event loop. `slots` limits the number of concurrent calls,
+    separately from the limit for handlers with a transaction. These calls need no database
+    connection, so they must not keep a call that needs one from starting.
     """
 
     def __init__(
@@ -111,10 +113,12 @@ class ClaimedCaller(HandlerCaller):
     def call(self, source: CallSource, call: HandlerCall) -> Settlement:
         """Handle a message, and return its settlement."""
         message = ClaimedMessage(call.message, is_async=self._is_async)
-        # 1. Wait for a slot. Only the function's own time counts towards the timeout.
+        # 1. Wait until the limit on concurrent calls allows this one. Only the handler function's
+        # own time counts towards the timeout.
         with CallSlot(self.admission, call), self._claims.holding(message) as claim:
             call.restart_timeout(after=math.inf)
-            # 2. Check the Inbox and take the claim, in one transaction.
+            # 2. In one transaction, check that the Inbox doesn't have the message as done, and take
+            # the claim that keeps other workers from handling it.
             if claim is None:
                 return _requeue_copy(message)
             if (instead := self._take(claim, message)) is not None:
@@ -122,7 +126,8 @@ class ClaimedCaller(HandlerCaller):
             try:
                 settlement = self._call_with_claim(source, call, claim, message)
             finally:
-                # 7. Unless the record has deleted the claim, release it. If that fails, it expires.
+                # 7. Recording the message as done has deleted the claim. In all other cases we
+                # release the claim here. If that fails, the claim expires by itself.
                 if not message.settling.committed & message.bits:
                     with suppress(InboxError):
                         self._claims.store.release(claim)
@@ -162,7 +167,10 @@ class ClaimedCaller(HandlerCaller):
     # --- the claim ------------------------------------------------------------------------------
 
     def _take(self, claim: Claim, message: Message) -> Settlement | None:
-        """Take the claim and return None, or return a settlement if the handler must not run."""
+        """Take the claim on the message and return None. If the handler must not run, because the
+        message is done, refused or claimed by another worker, return the settlement to apply
+        instead.
+        """
         with self._pausing_in_outages():
             known = self._claims.store.take(claim, message)
         self._database_failed = False
@@ -224,7 +232,9 @@ class ClaimedCaller(HandlerCaller):
                 payload = self._decode(message)
                 # Ask the message, because another call may have changed `self._is_async` since.
                 if message.is_async:
-                    call.thread = None  # this thread's stack would not show the function
+                    # The handler runs in the event loop, so the warning about a timeout must not
+                    # log this thread's stack as the handler's.
+                    call.thread = None
                     self._loop.run(self._await_function(call, payload, message))
                 else:
                     with as_in_view(self._database.orm):
@@ -260,8 +270,9 @@ class ClaimedCaller(HandlerCaller):
     ) -> Settlement:
         """Record a call that has raised `error`, and return the message's settlement.
 
-        Each error but `Requeue` counts as an attempt, even a deadlock or a locked database. No
-        rollback undoes what the function has done, so the number of its calls must have a limit.
+        Every error except `Requeue` counts as a delivery attempt, even a deadlock or a locked
+        database. Without a transaction, no rollback undoes what the handler has done, so the number
+        of retries must be limited.
         """
         if isinstance(error, ReturnsCoroutine):
             self._is_async = True
@@ -276,7 +287,9 @@ class ClaimedCaller(HandlerCaller):
 
 
 def _requeue_copy(message: Message) -> Settlement:
-    """Return the settlement for a delivery whose message is being handled. It uses no attempt."""
+    """Return the settlement for a delivery whose message another call is handling. The delivery is
+    requeued with a delay, which doesn't count as an attempt.
+    """
     delay = retry_policy.backoff(message.redeliveries + 1)
     return settlements.release(min(delay, _LONGEST_COPY_DELAY))
 

@@ -1,4 +1,6 @@
-"""Runs one handler on its queue: a coroutine function in tasks, a plain function in threads."""
+"""Runs one handler on its queue: a coroutine function in tasks, and any other function in
+threads.
+"""
 
 from __future__ import annotations
 
@@ -28,29 +30,31 @@ from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.outages import retrying
 
 SERVICE_PREFETCH: Final = 16  # limit
-"""A service's prefetch for each concurrent call. With more, replicas would share less evenly."""
+"""How many messages a service prefetches for each concurrent call. With more, replicas would share
+the work less evenly.
+"""
 
 SERVICE_KEYED_PREFETCH: Final = 1024  # limit
-"""The smallest prefetch of a service's handler with a key, so that other keys can overtake a slow
-one.
+"""The smallest prefetch of a service's handler with a `key`. It is large so that messages with
+other keys can overtake those that wait behind a slow call.
 """
 
 SERVICE_BACKOFF_PREFETCH: Final = 16_384  # limit
-"""The smallest prefetch of a service's handler with a key and a `backoff`. A key's messages wait in
-the worker while its first message pauses, and that pause can take hours.
+"""The smallest prefetch of a service's handler with a `key` and a `backoff`. While a failed message
+waits for its retry, which can take hours, all later messages with the same key wait in the worker.
 """
 
 _ALL_HUNG: Final = 2
-"""The service ends if the calls in all of a handler's slots have run for this many times their
-timeout.
+"""The service ends if a handler is running as many calls as its `concurrency` allows, and all of
+them have taken this many times their timeout.
 """
 _ONE_HUNG: Final = 5
-"""The service ends if any one call has run for this many times its timeout, because that call's
-transaction or claim keeps every other worker from its message.
+"""The service ends if any one call has run for this many times its timeout. Such a call keeps every
+other worker from handling its message, through its transaction's locks or its claim.
 """
 _HUNG_CHECKS: Final = 5
-"""How many checks in a row must find a hung call. After a SIGSTOP, every call looks hung for a
-moment.
+"""How many checks in a row must find a hung call. One check is not enough, because every call looks
+hung for a moment when a stopped process continues after SIGSTOP.
 """
 _LAST_ACKS: Final = 10.0
 """Seconds that a stopping receiver gets to send its acks after its last call."""
@@ -82,15 +86,20 @@ class QueueWorker:
         self._metrics = metrics
         self._receiver: Receiver | sync.Receiver | None = None
         self._schedulers: list[HandlerScheduler] = []
-        """The present receiver's scheduler is the last. The earlier ones still have hung calls."""
+        """The scheduler of the current receiver comes last. Before it are the schedulers of closed
+        receivers that still have hung calls.
+        """
         self._group_key: GroupKeyWatch | None = None
         self._receiving = False
         self._hung_checks = 0
         caller.on_coroutine = self._switch_to_async
 
     def why_not_ready(self) -> str | None:
-        """Return why the worker isn't ready, or None if it is. A ready worker consumes or stands by
-        for an exclusive queue, and can use its database and its group's key."""
+        """Return why the worker isn't ready, or None if it is.
+
+        A ready worker consumes from its queue, or is the standby for an exclusive queue. It can
+        also use its database, and has the group's key if the queue belongs to a group.
+        """
         key = self._group_key
         return self._why_not_consuming() or (None if key is None else key.why_missing())
 
@@ -102,15 +111,16 @@ class QueueWorker:
         if self._caller.waits_for_database(has_calls=has_calls):
             return f"the handler of {queue} is paused for its database"
         is_subscribed = receiver.source.consuming or receiver.source.feed.standby
-        # The worker is ready only once the receiver has recorded its streams in the Inbox. Then a
-        # restore of any backup from a ready service can detect the messages that it has lost.
+        # The Inbox keeps each sender's sequence numbers, in order to detect missing messages. The
+        # worker is ready only once the receiver has recorded them. Then any backup of a ready
+        # service has those numbers, and a restore from it can detect the messages that were lost.
         if not (is_subscribed and receiver.has_checked_for_gaps):
             return f"the service doesn't consume from {queue}"
         return None
 
     def check_not_hung(self) -> None:
-        """Raise `Unfinished` if calls are hung. A thread can't be cancelled, so only a new process
-        helps.
+        """Raise `Unfinished`, which ends the service, if the handler's calls are hung. A thread
+        can't be cancelled, so only a new process helps.
         """
         ages = self._ages()
         all_hung = len(ages) >= self.concurrency and min(ages) > _ALL_HUNG
@@ -124,13 +134,13 @@ class QueueWorker:
             )
 
     def calls_in_transaction(self) -> list[HandlerCall]:
-        """Return the calls that are in their transaction, or in the hooks after its commit."""
+        """Return the calls whose handler, commit or commit hooks are under way."""
         calls = (call for each in self._schedulers for call in each.calls.snapshot())
         return [call for call in calls if call.in_transaction]
 
     def _ages(self) -> list[float]:
-        """Return the age of each call in a transaction, as a multiple of the handler's timeout.
-        Calls that wait for a connection are left out.
+        """Return how long each working call has been running, as a multiple of the handler's
+        timeout. Calls that still wait for a database connection are left out.
         """
         now = clock.source.monotonic()
         starts = map(self._caller.timeout_start, self.calls_in_transaction())
@@ -145,8 +155,9 @@ class QueueWorker:
     async def run(self, client: Client) -> None:
         """Receive until `stop`."""
         handler = self.handler
-        # Another client may not have created the group or the exchange yet. The broker answers
-        # `AccessRefused` for a missing one too, so we retry that error.
+        # The handler's group or exchange may belong to another client that has not created it yet.
+        # The broker then answers `AccessRefused`, just as for a forbidden one. So we retry after
+        # that error too.
         also = (AccessRefused,) if handler.is_group or handler.binding else ()
         try:
             await retrying(f"the queue {handler.queue}", partial(self._receive, client), also=also)
@@ -155,13 +166,16 @@ class QueueWorker:
             raise
 
     async def stop(self, task: asyncio.Task[None]) -> None:
-        """Let the running calls end within their timeout. `task` is the task of `run`."""
+        """Stop receiving, and wait for the running calls to end or to reach their timeout. `task`
+        is the task in which `run` is running.
+        """
         self._admission.is_stopping = True
         if self._receiver is not None:
             self._receiver.stop()
         records_until = clock.source.monotonic() + self.handler.timeout
         await self._let_calls_end(task, records_until)
-        # A call that was waiting for a connection has started meanwhile, so wait again.
+        # A call that was waiting for a database connection may have started meanwhile. If so, we
+        # wait for that call too.
         if min(self._ages(), default=1) < 1:
             await self._let_calls_end(task, records_until)
 
@@ -226,8 +240,9 @@ class QueueWorker:
     ) -> Any:
         """Create the receiver and run it. For an async client, return the coroutine to await."""
         handler = self.handler
-        # The receiver refuses an oversized message without a receipt. So it must accept anything
-        # that an Outbox can send, and the call applies the handler's `max_size`.
+        # The receiver would refuse an oversized message without returning a receipt, and its sender
+        # would keep resending it. So the receiver accepts anything that an Outbox can send, and the
+        # handler's `max_size` is applied later, in the call.
         largest = max(handler.max_size, SERVICE_MAX_SIZE)
         receiver = self._receiver = client.receiver(
             handler.queue,

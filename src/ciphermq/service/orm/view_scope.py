@@ -1,5 +1,5 @@
-"""Gives a call with `transaction=False` what a web framework gives a view: Flask's application
-context, and a global session of its own that is removed afterwards.
+"""Gives a handler with `transaction=False` the same surroundings as a web view: Flask's application
+context, and a fresh `scoped_session` that is removed afterwards.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from ciphermq.service.orm.sources import AlchemySource
 
 @contextmanager
 def as_in_view(source: object) -> Iterator[None]:
-    """Wrap a plain function's call. This does nothing unless `source` has a `scoped_session`."""
+    """Run a non-async handler in Flask's application context, if there is one, and with a fresh
+    `scoped_session`. This does nothing unless `source` has a blocking `scoped_session`.
+    """
     if not isinstance(source, AlchemySource) or source.scoped is None or source.is_async:
         yield
         return
@@ -23,7 +25,9 @@ def as_in_view(source: object) -> Iterator[None]:
 
 @asynccontextmanager
 async def as_in_async_view(source: object) -> AsyncIterator[None]:
-    """Wrap a coroutine function's call."""
+    """Run an async handler in Flask's application context, if there is one, and remove its async
+    `scoped_session` afterwards.
+    """
     if not isinstance(source, AlchemySource) or source.scoped is None:
         yield
         return
@@ -31,8 +35,9 @@ async def as_in_async_view(source: object) -> AsyncIterator[None]:
         try:
             yield
         finally:
-            # A blocking session is left alone, because it may belong to the event loop's thread,
-            # which other tasks share. Flask removes its own session with the application context.
+            # We don't remove a blocking session, because it may belong to the event loop's thread,
+            # and so be in use by other tasks. Flask removes its own session when the application
+            # context ends.
             if source.is_async:
                 await _remove_async(source.scoped)
 

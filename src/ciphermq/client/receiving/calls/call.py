@@ -17,9 +17,11 @@ class CallState(enum.Enum):
     """What the scheduler knows of a call. The state changes only under the buffer's lock."""
 
     RUNNING = enum.auto()
-    """The call occupies a slot, and is within its time."""
+    """The call is running in one of the `concurrency` slots, and has not outlasted a timeout."""
     MEMBER = enum.auto()
-    """The message is part of a shared transaction, whose call has the slot and the timeout."""
+    """The message is one of several that share a transaction. That transaction has a `SharedCall`
+    of its own, which occupies the slot and has the timeout.
+    """
     DIAGNOSING = enum.auto()
     """The handler has raised an error, and the worker asks the database what the error means. The
     call can't time out any more."""
@@ -27,27 +29,35 @@ class CallState(enum.Enum):
     """The call has no handler timeout, and has outlasted the queue's ack timeout. Its outcome still
     counts."""
     TIMED_OUT = enum.auto()
-    """The call has outlasted the handler timeout, so its outcome doesn't count."""
+    """The call has outlasted the handler timeout, so the scheduler ignores its result or error."""
 
 
 class HandlerCall:
-    """One call of a handler. The call keeps its slot until the handler returns, however late."""
+    """One call of a handler. The call counts towards `concurrency` until the handler returns, even
+    after a timeout.
+    """
 
     state = CallState.RUNNING
     shared: HandlerCall | None = None
-    """For a `MEMBER`, the call of its shared transaction."""
+    """If this call's message shares a transaction with others, the call that stands for the whole
+    transaction. Otherwise None.
+    """
     redeliveries: tuple[Message, ...] = ()
     """Later deliveries of the same message, which wait for this call's outcome."""
     is_logged_as_slow = False
     """Whether the log already says that the call has outlasted a timeout."""
     is_recalled = False
-    """Whether rebalancing wants the message back, because the call is still `waiting_for_slot`."""
+    """Whether the message is to be requeued for another consumer. The `Rebalancer` sets this flag
+    on calls that are still waiting to start.
+    """
 
     # The worker sets these attributes.
     has_waited = False
-    """Whether an async call has let the event loop run."""
+    """Whether an async call has been suspended at least once, so that the event loop could run."""
     cancel_task: Callable[[], object] | None = None
-    """Cancels an async call. The client's event loop calls this function at the timeout."""
+    """Cancels the task of an async call. The client's event loop calls this function when the call
+    times out.
+    """
 
     # A service sets these attributes.
     handler_name = ""
@@ -55,20 +65,22 @@ class HandlerCall:
     handler_timeout = 0.0
     """The handler's timeout in seconds, for which the database must let the transaction last."""
     waiting_for_slot = False
-    """Whether the call waits for one of the slots that several handlers share."""
+    """Whether the call has not started yet, because it waits for a share of the concurrency that
+    several handlers have in common.
+    """
     in_transaction = False
-    """Whether the call is in its transaction, or is about to begin it. With `transaction=False`,
-    whether the call is running the function or recording its outcome.
+    """Whether the handler's work or its commit is under way. With `transaction=False`, that commit
+    is the one that records the message as done.
     """
     has_succeeded = False
     """Whether a function with `transaction=False` has returned normally, and so must not run
     again.
     """
     thread: int | None = None
-    """The id of the thread that makes a plain call."""
+    """The id of the thread that makes the call, or None for an async call."""
     cancel_statement: Callable[[], object] | None = None
-    """Cancels the database statement that the handler is waiting for. This function doesn't
-    block.
+    """Cancels the database statement that the handler is waiting for, or the task of an async
+    handler with `transaction=False`. This function doesn't block.
     """
 
     def __init__(self, message: Message, key: Hashable, context: contextvars.Context) -> None:
@@ -76,7 +88,7 @@ class HandlerCall:
         self.key = key
         """The call's key in the `CallTable`."""
         self.context = context
-        """The context variables of this call alone."""
+        """The call's own copy of the context variables."""
         if tracing.API in sys.modules:
             context.run(tracing.continue_trace, message.headers)
         if sentry.SDK in sys.modules:
@@ -85,8 +97,9 @@ class HandlerCall:
         self.began = now
         self.ended = now
         self.timeout_start = now
-        """When the call's timeout starts. This time is in the future while the call waits for a
-        slot or a connection."""
+        """When the call's timeout starts, on the monotonic clock. This time is in the future while
+        the call still waits for its turn or for a database connection.
+        """
 
     @property
     def messages(self) -> list[Message]:
@@ -95,7 +108,7 @@ class HandlerCall:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the call still occupies its slot after its time."""
+        """Whether the call has outlasted the handler timeout or the queue's ack timeout."""
         return self.state is CallState.TIMED_OUT or self.state is CallState.OVERDUE
 
     @property
