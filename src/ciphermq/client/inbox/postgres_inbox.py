@@ -281,7 +281,8 @@ class PostgresInbox(RemoteInbox):
     def _claim(
         self, work: tables.Work, seq: int = 0, handler_timeout: float = 0
     ) -> Operation[list[Bitmap]]:
-        return tables.claim(work, sightings_of(work), self._now_ms(), seq, handler_timeout)
+        """Write the entries of `work`. Only a service's Inbox uses `handler_timeout`."""
+        return tables.claim(work, sightings_of(work), self._now_ms(), seq)
 
     def prune(self) -> int:
         """Delete the records of messages that have been done for longer than `remember`.

@@ -303,6 +303,8 @@ class Marks(NamedTuple):
     with_others: set[bytes] | None
     """The batch ids among the new entries that already had entries, or None if that is not
     known."""
+    last_value: str | None
+    """The value of the last of `mark`'s `more_columns`, or None without those or new entries."""
 
 
 def mark(
@@ -311,10 +313,10 @@ def mark(
     now_ms: int,
     seq: int = 0,
     searches: bool = False,
-    timeout: float = 0,
+    more_columns: str = "",
 ) -> Operation[Marks]:
-    """Record that these messages are done. With `searches`, also fill `Marks.with_others`. With a
-    handler's `timeout`, also make PostgreSQL let the transaction last for that many seconds.
+    """Record that these messages are done. With `searches`, also fill `Marks.with_others`.
+    `more_columns` are SQL expressions that PostgreSQL evaluates for each new entry.
     """
     seq = seq or new_seq()
     parts = sorted(
@@ -325,8 +327,8 @@ def mark(
     )
     queues, encoded = [it.queue for it in sightings], list(map(seen_numbers.encode, sightings))
     more = _HAS_OTHERS if searches else ""
-    if timeout:
-        more += f", {timeouts.raising_columns(timeouts.milliseconds(timeout))}"
+    if more_columns:
+        more += f", {more_columns}"
     match parts:
         case [(batch_id, sender, queue, low, high, digest)] if (
             sender and high - low == 1 and len(sightings) <= 1
@@ -342,25 +344,26 @@ def mark(
         marked[row[:3]] |= 1 << row[3]
     has_searched = searches and rows and rows[0][5] is not None
     with_others = {row[0] for row in rows if row[5]} if has_searched else None
-    return Marks(marked, rows[0][4] or 0 if rows else 0, with_others)
+    last_value = rows[0][-1] if more_columns and rows else None
+    return Marks(marked, rows[0][4] or 0 if rows else 0, with_others, last_value)
 
 
 def claim(
-    work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0, timeout: float = 0
+    work: Work, sightings: Sequence[Sighting], now_ms: int, seq: int = 0
 ) -> Operation[list[Bitmap]]:
     """Mark these messages as done, and return for each batch the messages that were done before.
 
     Raises `BatchTooOld` or `DuplicateConflict`, after which the caller must roll back.
     """
-    marks = yield from mark(work, sightings, now_ms, seq, timeout=timeout)
-    return (yield from done_before(work, marks))
+    return (yield from done_before(work, (yield from mark(work, sightings, now_ms, seq))))
 
 
 def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int, timeout: float) -> JoinedWrite | None:
     """Return a statement that marks one message as done, and can be sent along with ``BEGIN``.
 
     This works only for a single signed message at its first delivery. Otherwise return None, and
-    the caller must use `claim`. `timeout` is as in `mark`.
+    the caller must use `claim`. The write also raises PostgreSQL's limits on the transaction's
+    time to the handler's `timeout`.
     """
     if bits.bit_count() != 1 or not origin.sender or not is_first_delivery(origin):
         return None
@@ -387,7 +390,7 @@ def done_before(work: Work, marks: Marks) -> Operation[list[Bitmap]]:
 
     `marks` is the result of `mark`, which has just inserted this transaction's entries.
     """
-    marked, before_ms, with_others = marks
+    marked, before_ms, with_others, _ = marks
     done = []
     for origin, bits in work:
         new = marked.get(_key(origin, queue_of(origin)), 0)

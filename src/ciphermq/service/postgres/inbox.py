@@ -7,6 +7,7 @@ Other receivers can't do that, because their application may use a message witho
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import cached_property
 
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.guard import JoinedWrite
@@ -15,6 +16,7 @@ from ciphermq.client.inbox import postgres_tables as tables
 from ciphermq.client.inbox.postgres_inbox import PostgresInbox
 from ciphermq.client.receiving.acks import sightings_of
 from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.service.postgres.time_limits import TimeLimits
 
 
 class ServiceInbox(PostgresInbox):
@@ -23,6 +25,10 @@ class ServiceInbox(PostgresInbox):
     """
 
     _has_claimed = False
+
+    @cached_property
+    def _time_limits(self) -> TimeLimits:
+        return TimeLimits()
 
     @property
     def connection(self) -> OwnConnection:
@@ -62,9 +68,12 @@ class ServiceInbox(PostgresInbox):
         self, work: tables.Work, seq: int = 0, handler_timeout: float = 0
     ) -> Operation[list[Bitmap]]:
         searches = any(origin.count == 1 for origin, _ in work)
+        columns = self._time_limits.columns(handler_timeout) if handler_timeout else ""
         marks = yield from tables.mark(
-            work, sightings_of(work), self._now_ms(), seq, searches, handler_timeout
+            work, sightings_of(work), self._now_ms(), seq, searches, columns
         )
+        if marks.last_value is not None:
+            yield from self._time_limits.check(columns, marks.last_value, handler_timeout)
         self._has_claimed = True
         if marks.with_others is not None:
             self.trust_entries()
