@@ -229,7 +229,7 @@ class ServiceDatabase(ABC):
         """Store a message in the transaction of an asynchronous `db`, and return its id."""
 
 
-def claim_outbox(name: str, remedy: str) -> Operation[None]:
+def record_outbox_owner(name: str, remedy: str) -> Operation[None]:
     """Record that the Outbox belongs to the service `name`, or raise `UsageError` if it belongs to
     another service.
 
@@ -258,14 +258,14 @@ class cancellable:  # noqa: N801 - used like a function
         self._cancel = cancel
 
     def __enter__(self) -> None:
-        self._call.cancel_statement = self._cancel
+        self._call.cancel_work = self._cancel
 
     def __exit__(self, *_: object) -> None:
-        self._call.cancel_statement = None
+        self._call.cancel_work = None
 
 
 @contextmanager
-def staying_done(work: TransactionWork, message: Message) -> Iterator[None]:
+def logging_after_commit(work: TransactionWork, message: Message) -> Iterator[None]:
     """Log and suppress an error that the block raises after `work` has committed, for example in a
     commit hook. Such an error must not fail the message, whose effect is already stored.
     """

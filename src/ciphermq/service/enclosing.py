@@ -42,7 +42,7 @@ class EnclosingTransaction:
         _present.reset(self._token)
 
     @property
-    def is_callers(self) -> bool:
+    def began_here(self) -> bool:
         """Whether the current thread or task is the one that began the transaction. No other thread
         or task may use the transaction's connection.
         """

@@ -82,7 +82,7 @@ class ServiceTransaction:
         outer = enclosing.present()
         if outer is None or outer.database is not self._database:
             return None
-        if outer.is_callers:
+        if outer.began_here:
             return outer
         outer.warn_of_outside_write(
             "call `service.transaction()` in the handler's own thread or task, where it joins the "

@@ -180,5 +180,5 @@ def _work_left(
     for name, runner in runners.items():
         # A message is acked when its handler's transaction commits. The after-commit hooks run
         # later, so an empty queue doesn't show that they have ended.
-        if any(worker.calls_in_transaction() for worker in runner._workers):
+        if any(worker.working_calls() for worker in runner._workers):
             yield f"a handler of {name}, or a hook after its commit, is still running"

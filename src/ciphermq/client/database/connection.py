@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 _READ_ONLY: Final = "SELECT WHERE current_setting('transaction_read_only') = 'on'"
 
-_MOST_DESCRIBED: Final = 128
+_MAX_CACHED_STATEMENTS: Final = 128
 
 _INHERITED: Final[list[object]] = []
 """The `_DatabaseSession` objects that a forked child has inherited. This list keeps them alive,
@@ -395,7 +395,7 @@ class _DatabaseSession:
         async with asyncio.timeout(seconds):
             known[text] = known.pop(text, None) or await self._connection.prepare(text, name="")
             rows = await known[text].fetch(*statement.values)
-        if len(known) > _MOST_DESCRIBED:
+        if len(known) > _MAX_CACHED_STATEMENTS:
             del known[next(iter(known))]
         return [tuple(row) for row in rows]
 

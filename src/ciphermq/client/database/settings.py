@@ -41,7 +41,7 @@ _IGNORED: Final = frozenset(
         "workaround",
     }
 )  # fmt: skip
-_MET: Final[Mapping[str, tuple[str, ...]]] = {
+_ALREADY_SATISFIED: Final[Mapping[str, tuple[str, ...]]] = {
     "channel_binding": ("disable", "prefer"),
     "gssdelegation": ("0",),
     "gssencmode": ("disable", "prefer"),
@@ -82,13 +82,20 @@ def check(name: str, value: str, source: str) -> None:
     """Raise `UsageError` for a setting that can be neither applied nor ignored."""
     if (name, value) == ("sslmode", "no-verify"):  # node-postgres's name for `require`
         raise UsageError(f"{source} has sslmode=no-verify: write sslmode=require, which means that")
-    if not value or name in _APPLIED or name in _IGNORED or value in _MET.get(name, ()):
+    if (
+        not value
+        or name in _APPLIED
+        or name in _IGNORED
+        or value in _ALREADY_SATISFIED.get(name, ())
+    ):
         return
     # Quote only names that resemble a known setting. Any other name may be part of an unescaped
     # password.
-    known = get_close_matches(name, [*_APPLIED, *_MET, *_REMEDIES, *_UNSUPPORTED], cutoff=0.8)
+    known = get_close_matches(
+        name, [*_APPLIED, *_ALREADY_SATISFIED, *_REMEDIES, *_UNSUPPORTED], cutoff=0.8
+    )
     remedy = f"remove or correct it. It applies only {', '.join(sorted(_APPLIED))}"
-    if values := _MET.get(name):
+    if values := _ALREADY_SATISFIED.get(name):
         remedy = f"it supports only {' or '.join(values)}"
     raise UsageError(
         f"CipherMQ's own connection to PostgreSQL can't apply "

@@ -53,7 +53,7 @@ from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.typed.decoding import describe_invalid
 from ciphermq.service.unawaited import requiring_await
 
-_RESUMING: Final = 2.0
+_REDELIVERY_TIME: Final = 2.0
 """When a pause for an outage ends, the message that caused it is redelivered within this many
 seconds, unless another replica has taken it. The handler counts as paused for that long too.
 """
@@ -225,7 +225,7 @@ class HandlerCaller(Settler):
     def waits_for_database(self, *, has_calls: bool) -> bool:
         """Return whether the handler is paused for an outage of the database, or is trying the
         database again."""
-        is_paused = clock.source.monotonic() < self._paused_until + _RESUMING
+        is_paused = clock.source.monotonic() < self._paused_until + _REDELIVERY_TIME
         return self._database_failed and (is_paused or has_calls)
 
     # --- what the scheduler asks ----------------------------------------------------------------
@@ -266,7 +266,7 @@ class HandlerCaller(Settler):
                     **self._names(message),
                     at=_stack_of(thread),
                 )
-            if (cancel := call.cancel_statement) is not None:
+            if (cancel := call.cancel_work) is not None:
                 cancel()
         return settlements.release()
 
@@ -366,7 +366,7 @@ class HandlerCaller(Settler):
                 error = TimeoutError(
                     f"handler `{self._handler.name}` has timed out, or ended with its process"
                 )
-            return self._unless_done(source, message, instead, error)
+            return self._confirm_rejection(source, message, instead, error)
 
     def _record_failure(
         self, source: CallSource, message: HandlerMessage, error: Exception
@@ -424,7 +424,7 @@ class HandlerCaller(Settler):
         try:
             with self._pausing_in_outages():
                 outcome = self._database.update_history(history.end(requested))
-                outcome = self._unless_done(source, message, outcome, error)
+                outcome = self._confirm_rejection(source, message, outcome, error)
                 is_rejected = outcome.action is Disposition.REJECT
                 return outcome
         finally:
@@ -449,7 +449,7 @@ class HandlerCaller(Settler):
     def _history(self, message: Message, max_tries: int | None = None) -> MessageHistory:
         return MessageHistory(self._handler.queue, message, max_tries, self._handler.backoff)
 
-    def _unless_done(
+    def _confirm_rejection(
         self,
         source: CallSource,
         message: Message,
@@ -502,14 +502,14 @@ class MeasuredCall:
         self._metrics = metrics
 
     def __enter__(self) -> Self:
-        self._call.in_transaction = True
+        self._call.is_working = True
         self._began = clock.source.monotonic()
         return self
 
     def __exit__(self, *_: object) -> None:
         self.seconds = clock.source.monotonic() - self._began
         self._metrics.add_duration(self.seconds)
-        self._call.in_transaction = False
+        self._call.is_working = False
 
 
 def _can_wait(call: HandlerCall, outage: NoConnection | Requeue) -> bool:

@@ -128,7 +128,7 @@ class SharedTransactionCaller(HandlerCaller):
         """
         handled: list[HandlerMessage] = []
         began = clock.source.monotonic()
-        call.in_transaction = True
+        call.is_working = True
         try:
             yield handled
         except Exception as error:  # noqa: BLE001 - a single call meets a lasting error again
@@ -141,7 +141,7 @@ class SharedTransactionCaller(HandlerCaller):
             self._metrics.add_duration(seconds_each, len(handled))
             self._metrics.count("handled_messages", self._handler.queue, amount=len(handled))
         finally:
-            call.in_transaction = False
+            call.is_working = False
 
     def _report(self, call: SharedCall, error: Exception, *, was_called: bool) -> None:
         if isinstance(error, CannotShare) or handling.is_conflict(error):

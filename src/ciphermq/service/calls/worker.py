@@ -133,17 +133,17 @@ class QueueWorker:
                 f"{self.handler.timeout:g} s"
             )
 
-    def calls_in_transaction(self) -> list[HandlerCall]:
+    def working_calls(self) -> list[HandlerCall]:
         """Return the calls whose handler, commit or commit hooks are under way."""
         calls = (call for each in self._schedulers for call in each.calls.snapshot())
-        return [call for call in calls if call.in_transaction]
+        return [call for call in calls if call.is_working]
 
     def _ages(self) -> list[float]:
         """Return how long each working call has been running, as a multiple of the handler's
         timeout. Calls that still wait for a database connection are left out.
         """
         now = clock.source.monotonic()
-        starts = map(self._caller.timeout_start, self.calls_in_transaction())
+        starts = map(self._caller.timeout_start, self.working_calls())
         return [(now - start) / self.handler.timeout for start in starts if start <= now]
 
     def _usable_slots(self) -> int:
@@ -190,7 +190,7 @@ class QueueWorker:
             await asyncio.wait((task,), timeout=_LAST_ACKS)
 
     def _has_pending_record(self) -> bool:
-        return any(call.has_succeeded for call in self.calls_in_transaction())
+        return any(call.has_succeeded for call in self.working_calls())
 
     async def _receive(self, client: Client) -> None:
         if self.handler.is_group:
@@ -281,4 +281,4 @@ class QueueWorker:
 
 def _has_hung_call(closed: HandlerScheduler) -> bool:
     """Return whether a thread or a task still makes a call for a receiver that is closed."""
-    return any(call.in_transaction or call.thread is not None for call in closed.calls.snapshot())
+    return any(call.is_working or call.thread is not None for call in closed.calls.snapshot())

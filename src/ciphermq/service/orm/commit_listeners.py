@@ -64,7 +64,7 @@ class CommitListeners:
 
     def has_after_commit(self) -> bool:
         """Return whether the application has an `after_commit` listener on this session."""
-        return _has_applications(self._after.listeners)
+        return _has_app_listener(self._after.listeners)
 
     def after_commit(self) -> None:
         """Call the `after_commit` listeners, now that the real transaction has committed. They may
@@ -157,7 +157,7 @@ class CommitListeners:
             if savepoint in self._own_savepoints:
                 self.save_notes(savepoint.parent)
                 self._check_end_of_savepoint()
-            elif self._note_takers or not _has_applications(self._end_listeners()):
+            elif self._note_takers or not _has_app_listener(self._end_listeners()):
                 # The application has released a savepoint of its own. SQLAlchemy calls
                 # `after_commit` for that too, so we copy the queued work as at a commit. But we
                 # make no copy if the application may move that work to the parent transaction in
@@ -178,8 +178,8 @@ class CommitListeners:
         We can't defer that listener until the real commit, because it may track savepoints in a
         stack.
         """
-        is_protected = not self._notes.commits or self._notes.are_in_session()
-        if not is_protected and _has_applications(self._end_listeners()):
+        is_protected = not self._notes.commits or self._notes.keeps_work_in_session()
+        if not is_protected and _has_app_listener(self._end_listeners()):
             _warn_of_savepoint(self._session.__class__)
 
     def _end_listeners(self) -> Any:
@@ -192,7 +192,7 @@ class CommitListeners:
             self._call_after_end([transaction])
 
     def _call_after_commit(self, commit: SavedCommit) -> None:
-        with self._notes.as_at(commit):
+        with self._notes.restored_to(commit):
             try:
                 self._after.listeners(self._session)
             finally:
@@ -215,7 +215,7 @@ class CommitListeners:
         is_undone = any(each not in session for each in self._noted_new) or any(
             each in session for each in self._noted_deleted
         )
-        return is_undone or self._has_written or self._noted_info != _outline(session.info)
+        return is_undone or self._has_written or self._noted_info != _summary_of(session.info)
 
     def _before_commit(self) -> None:
         session = self._session
@@ -226,7 +226,7 @@ class CommitListeners:
         if not (has_pending or self._is_note_stale()):
             if not self._is_own_commit:
                 self._call([it for it in self._before.listeners if it not in self._note_takers])
-                self._noted_info = _outline(session.info)
+                self._noted_info = _summary_of(session.info)
             return
         self._call(list(self._before.listeners))
         self._noted_new = list(session.new)
@@ -234,7 +234,7 @@ class CommitListeners:
         self._has_noted_objects |= has_pending
         self._is_flush_noted = self._has_pending()
         self._has_written = False
-        self._noted_info = _outline(session.info)
+        self._noted_info = _summary_of(session.info)
         self._watch()
 
     def _call(self, listeners: list[Callable[[Any], object]]) -> None:
@@ -267,7 +267,7 @@ class CommitListeners:
         # the listeners have seen. Flush listeners may add to `session.info`, so we summarise it
         # again. Any other flush is a new change.
         if self._is_flush_noted:
-            self._noted_info = _outline(session.info)
+            self._noted_info = _summary_of(session.info)
         else:
             self._has_written = True
         self._is_flush_noted = False
@@ -297,9 +297,9 @@ class CommitListeners:
         for `after_commit`. Record any work that they have removed from the session. Warn if the
         work may be kept outside the session, where we can't restore it.
         """
-        if self._notes.commits and any(map(_has_applications, events)):
+        if self._notes.commits and any(map(_has_app_listener, events)):
             self._notes.notice_losses()
-            if not self._notes.are_in_session():
+            if not self._notes.keeps_work_in_session():
                 _warn_once(self._session.__class__)
 
 
@@ -331,7 +331,7 @@ def listeners_of(session: Any) -> CommitListeners | None:
     return found.owner if isinstance(found, _StandIn) else None
 
 
-def _has_applications(listeners: Any) -> bool:
+def _has_app_listener(listeners: Any) -> bool:
     """Return whether any of an event's listeners belongs to the application, and not to
     CipherMQ.
     """
@@ -354,7 +354,7 @@ def _holds(value: Any, ids: set[int], depth: int = 4) -> bool:
     return id(value) in ids
 
 
-def _outline(info: dict[object, Any]) -> object:
+def _summary_of(info: dict[object, Any]) -> object:
     """Return a summary of a session's `info` that changes when the application adds work for its
     listeners.
     """

@@ -97,7 +97,7 @@ class SessionNotes:
             if place not in last.lost and _has_work(lost := _without(saved, present.get(place))):
                 last.lost[place] = lost
 
-    def are_in_session(self) -> bool:
+    def keeps_work_in_session(self) -> bool:
         """Return whether the application is known to keep its work for `after_commit` in the
         session, where we can restore it, and not somewhere else.
         """
@@ -120,7 +120,7 @@ class SessionNotes:
         return commits
 
     @contextmanager
-    def as_at(self, commit: SavedCommit) -> Iterator[None]:
+    def restored_to(self, commit: SavedCommit) -> Iterator[None]:
         """During the block, make the session look as it did at `commit`, for the `after_commit`
         listeners. Put back the queued work that has been removed since, and hide the work of later
         commits.
@@ -145,7 +145,7 @@ class SessionNotes:
             for key, value in session.info.items()
             if not str(key).startswith("ciphermq_")
         }
-        for name in vars(session).keys() - _own_attributes():
+        for name in vars(session).keys() - _sqlalchemy_attributes():
             notes["attribute", name] = vars(session)[name]
         return notes
 
@@ -160,7 +160,7 @@ class SessionNotes:
 
 
 @cache
-def _own_attributes() -> frozenset[str]:
+def _sqlalchemy_attributes() -> frozenset[str]:
     """Return the names of the attributes that belong to SQLAlchemy."""
     return frozenset(dir(import_module("sqlalchemy.orm").Session()))
 

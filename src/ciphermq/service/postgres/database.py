@@ -38,7 +38,12 @@ from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
 from ciphermq.service.borrowed import APPLICATION, BorrowedConnection
 from ciphermq.service.call_slots import SERVICE_SPARE_CALLS
-from ciphermq.service.database import ServiceDatabase, cancellable, claim_outbox, staying_done
+from ciphermq.service.database import (
+    ServiceDatabase,
+    cancellable,
+    logging_after_commit,
+    record_outbox_owner,
+)
 from ciphermq.service.orm.sessions import in_greenlet
 from ciphermq.service.orm.sources import AlchemySource, DjangoSource
 from ciphermq.service.orm.uncommitted_sends import note_send
@@ -116,7 +121,7 @@ class PostgresDatabase(ServiceDatabase):
             )
             with closing(PostgresOutboxStore(address, identity, self.receipts)) as outbox:
                 outbox.create_tables()
-                outbox.write(claim_outbox(identity.name, remedy))
+                outbox.write(record_outbox_owner(identity.name, remedy))
                 may_mark = "SELECT 1 WHERE has_table_privilege('ciphermq_outbox_source', 'INSERT')"
                 if outbox.read(query(may_mark)):  # a role that only sends may lack this privilege
                     outbox.write(rejected_messages.mark_as_services())
@@ -266,11 +271,11 @@ class PostgresDatabase(ServiceDatabase):
                             yield db
             except (InboxError, UsageError) as error:
                 if not progress.has_begun:
-                    self._not_begun(borrowed, error)
+                    self._begin_failed(borrowed, error)
                 raise
             if is_shared:
                 for part, message in zip(shared.committed_parts(), call.messages, strict=False):
-                    with staying_done(work, message):
+                    with logging_after_commit(work, message):
                         part.committed()
             else:
                 borrowed.committed()
@@ -314,18 +319,18 @@ class PostgresDatabase(ServiceDatabase):
                             borrowed.must_discard = False
                 except (InboxError, UsageError) as error:
                     if not progress.has_begun:
-                        await in_thread(self._not_begun, borrowed, error)
+                        await in_thread(self._begin_failed, borrowed, error)
                     raise
                 if is_shared:
                     for part, message in zip(shared.committed_parts(), call.messages, strict=False):
-                        with staying_done(work, message):
+                        with logging_after_commit(work, message):
                             await part.committed_async()
                 else:
                     await borrowed.committed_async()
                 if self._sends != sends_before:
                     self._wake_relay()
 
-    def _not_begun(self, borrowed: BorrowedConnection, error: InboxError | UsageError) -> None:
+    def _begin_failed(self, borrowed: BorrowedConnection, error: InboxError | UsageError) -> None:
         """Discard the connection of a transaction that could not begin. This method may block."""
         borrowed.must_discard = True
         if isinstance(error, UsageError):

@@ -103,7 +103,7 @@ class _Session(PooledSession):
         """Return whether the borrower's ``BEGIN`` has had no answer for too long."""
         return not self.has_begun and self.borrowed_for(now) > 3 * SERVICE_SILENT_CONNECTION
 
-    def is_quiet(self) -> bool:
+    def is_still_open(self) -> bool:
         """Return whether an idle connection is still open. A server that closes a connection sends
         a reason, which makes the socket readable.
         """
@@ -242,7 +242,7 @@ class OwnPool:
     def _take_idle(self) -> Any:
         with suppress(IndexError):
             while self._process == os.getpid():
-                if (connection := self._idle.pop()).ciphermq_session.is_quiet():
+                if (connection := self._idle.pop()).ciphermq_session.is_still_open():
                     return connection
                 self._close(connection)
         return None

@@ -60,7 +60,9 @@ def install(where: Any) -> None:
     with _installing:
         if where not in _watched:
             _watched.add(where)
-            import_module("sqlalchemy.event").listen(factory, "after_begin", _finder(ref(where)))
+            import_module("sqlalchemy.event").listen(
+                factory, "after_begin", _engine_preparer(ref(where))
+            )
 
 
 def _makes_blocking_sessions(factory: Any) -> bool:
@@ -71,7 +73,7 @@ def _makes_blocking_sessions(factory: Any) -> bool:
     return isinstance(factory, orm.sessionmaker) and issubclass(factory.class_, orm.Session)
 
 
-def _finder(weak_where: ref[Any]) -> Callable[[object, object, Any], None]:
+def _engine_preparer(weak_where: ref[Any]) -> Callable[[object, object, Any], None]:
     """Return an `after_begin` listener that calls `prepare_engine` for the engine of the service's
     `database`. The listener refers to that `database` weakly, so as not to keep it alive.
     """

@@ -63,7 +63,7 @@ class SqliteClaims(ClaimStore):
             if done:
                 store.sync_log()  # the message is about to be acked, so its entry must be durable
                 return done
-            taking = table.take(claim, clock.now_ms(), may_take_over=not self._has_renewal())
+            taking = table.take(claim, clock.now_ms(), may_take_over=not self._is_any_renewing())
             return 0 if perform_on(store, taking) else None
 
     def record(self, claim: Claim, message: Message) -> bool:
@@ -91,7 +91,7 @@ class SqliteClaims(ClaimStore):
                 stack.enter_context(self._locking(fcntl.LOCK_SH))
             yield
 
-    def _has_renewal(self) -> bool:
+    def _is_any_renewing(self) -> bool:
         """Return whether a live worker is trying to renew its claims. Such a worker holds a shared
         lock on the file ``DATABASE.claims``.
         """

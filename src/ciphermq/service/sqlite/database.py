@@ -29,7 +29,7 @@ from ciphermq.client.sqlite import Failure, SqliteStore, begin_as_a_write_would
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import attempt_counts
-from ciphermq.service.database import ServiceDatabase, claim_outbox
+from ciphermq.service.database import ServiceDatabase, record_outbox_owner
 from ciphermq.service.sqlite.claims import SqliteClaims
 from ciphermq.service.sqlite.file_identity import FileIdentity
 from ciphermq.service.sqlite.handler_queue import HandlerQueue
@@ -38,7 +38,7 @@ from ciphermq.service.sqlite.writers import WriterQueue
 
 T = TypeVar("T")
 
-_LONGEST_QUEUE: Final = 3600.0
+_LONGEST_QUEUE_WAIT: Final = 3600.0
 """Seconds that a call may wait for other handlers' transactions before its own timeout begins. If
 those transactions make no progress, `HandlerQueue` ends the wait much sooner.
 """
@@ -107,7 +107,7 @@ class SqliteDatabase(ServiceDatabase):
         name = self.identity().name
         with self._connect() as store, store.transaction():
             self._opened_file = FileIdentity(self._file())
-            perform_on(store, claim_outbox(name, "a file of its own"))
+            perform_on(store, record_outbox_owner(name, "a file of its own"))
             perform_on(store, rejected_messages.mark_as_services())
         self.update_history(attempt_counts.prune())
         return self._outbox
@@ -165,12 +165,12 @@ class SqliteDatabase(ServiceDatabase):
             yield db
 
     @contextmanager
-    def _only_handler(self, inbox: Inbox, call: HandlerCall) -> Iterator[None]:
+    def _handlers_turn(self, inbox: Inbox, call: HandlerCall) -> Iterator[None]:
         """Wait until no other handler is writing, and keep the other handlers waiting during the
         block. The wait doesn't count towards the call's timeout.
         """
         store = inbox.durable_store
-        call.restart_timeout(after=_LONGEST_QUEUE)
+        call.restart_timeout(after=_LONGEST_QUEUE_WAIT)
         with self._handlers.first(
             store.path or self._file(), partial(store.ask, "PRAGMA data_version")
         ):
@@ -181,7 +181,7 @@ class SqliteDatabase(ServiceDatabase):
         self.transaction_async()
 
     @contextmanager
-    def _only_writer(self, database: object) -> Iterator[None]:
+    def _refusing_nesting(self, database: object) -> Iterator[None]:
         if database in (former := _writing.get()):
             raise UsageError("this transaction would wait for the one around it: use that `db`")
         _writing.set(held := [database])

@@ -82,10 +82,10 @@ class SqliteFileDatabase(SqliteDatabase):
     def shared_transaction(self, inbox: Inbox, call: HandlerCall) -> Iterator[SharedTransaction]:
         work = TransactionWork(inbox, call.messages)
         with (
-            self._only_handler(inbox, call),
+            self._handlers_turn(inbox, call),
             self.waking_relay(),
-            self._only_writer(self._path),
-            _raising_integrity_errors(),
+            self._refusing_nesting(self._path),
+            _unwrapping_integrity_errors(),
             inbox.transaction_for(work) as db,
             _guarding(db) as guard,
             cancelling(db) as cancel,
@@ -99,7 +99,7 @@ class SqliteFileDatabase(SqliteDatabase):
     def transaction(self, *, alone: bool = False) -> Iterator[sqlite3.Connection]:
         with (
             self.waking_relay(),
-            self._only_writer(self._path),
+            self._refusing_nesting(self._path),
             self._writers.first(),
             self._connect() as store,
         ):
@@ -152,7 +152,7 @@ class SqliteSharedTransaction(SharedTransaction):
 
 
 @contextmanager
-def _raising_integrity_errors() -> Iterator[None]:
+def _unwrapping_integrity_errors() -> Iterator[None]:
     """Raise the handler's `IntegrityError` in place of the `InboxError` that wraps it.
 
     A deferred constraint fails only at the Inbox's commit, but is the handler's fault. As an

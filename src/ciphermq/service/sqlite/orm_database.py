@@ -42,7 +42,7 @@ from ciphermq.service.database import (
     HAS_SQLITE_STATE,
     SharedTransaction,
     cancellable,
-    staying_done,
+    logging_after_commit,
 )
 from ciphermq.service.orm.sources import (
     AlchemySource,
@@ -129,14 +129,14 @@ class SqliteOrmDatabase(SqliteDatabase):
 
         with ExitStack() as stack:
             among_handlers = stack.enter_context(ExitStack())
-            among_handlers.enter_context(self._only_handler(inbox, call))
+            among_handlers.enter_context(self._handlers_turn(inbox, call))
             stack.enter_context(self.waking_relay())
-            stack.enter_context(staying_done(work, messages[0]))
-            stack.enter_context(_requeuing_in_outages())
+            stack.enter_context(logging_after_commit(work, messages[0]))
+            stack.enter_context(_unwrapping_disk_errors())
             borrowed = stack.enter_context(self._borrowed())
             connection = borrowed.connection
             with (
-                self._begun(connection, with_entry) as guard,
+                self._guarded_transaction(connection, with_entry) as guard,
                 cancelling(sqlite_connection(connection)) as cancel,
                 cancellable(call, cancel),
                 WriteLockWatch(call, self._slow_queues),
@@ -190,10 +190,10 @@ class SqliteOrmDatabase(SqliteDatabase):
             with self._writers.first(), store.transaction():
                 yield
 
-        return self._begun(connection, begin)
+        return self._guarded_transaction(connection, begin)
 
     @contextmanager
-    def _begun(
+    def _guarded_transaction(
         self, connection: Any, begin: Callable[[sqlite3.Connection], AbstractContextManager[object]]
     ) -> Iterator[SqliteGuard]:
         """Open a transaction that the application can't end early, and commit it if the block ends
@@ -203,7 +203,7 @@ class SqliteOrmDatabase(SqliteDatabase):
         rows = raw.row_factory
         with (
             _orm_transaction(connection, raw),
-            self._only_writer(self._source),
+            self._refusing_nesting(self._source),
             rows_as_tuples(raw),
             begin(raw),
             guarding(raw, rows, owner=connection) as guard,
@@ -333,7 +333,7 @@ def _as_store_error(*, temporary: bool = True) -> Iterator[None]:
 
 
 @contextmanager
-def _requeuing_in_outages() -> Iterator[None]:
+def _unwrapping_disk_errors() -> Iterator[None]:
     """Re-raise a disk failure as SQLite's own error, so that it counts as an outage. An ORM uses
     one exception class for disk failures and for a handler's mistakes.
     """

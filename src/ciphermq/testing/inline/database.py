@@ -140,7 +140,7 @@ class InlineDatabase:
     def _enclosing(self, borrowed: object) -> AbstractContextManager[None]:
         return enclosing.EnclosingTransaction(self, borrowed, self._warned)
 
-    def _taking_over(self) -> AbstractContextManager[None]:
+    def _joining_real(self) -> AbstractContextManager[None]:
         """Return a context manager in which `Service.transaction` joins the transaction that the
         underlying `ServiceDatabase` has opened, if there is one.
         """
@@ -156,7 +156,9 @@ class InlineDatabase:
             with self.real().transaction() as db:
                 yield db
             return
-        block = self._global_session_on(connection) or self._in_test(connection, encloses=False)
+        block = self._global_session_on(connection) or self._test_savepoint(
+            connection, encloses=False
+        )
         with self._as_open_block(), block as db:
             yield db
 
@@ -170,7 +172,7 @@ class InlineDatabase:
         if (continued := self._global_session_on(connection)) is not None:
             block = in_greenlet(continued)
         else:
-            block = self._in_test_async(connection, encloses=False)
+            block = self._test_savepoint_async(connection, encloses=False)
         with self._as_open_block():
             async with block as db:
                 yield db
@@ -207,7 +209,7 @@ class InlineDatabase:
         """
         real = self.real()
         if (connection := self.test_connection()) is not None:
-            with self._in_test(connection, encloses=True) as db:
+            with self._test_savepoint(connection, encloses=True) as db:
                 yield db
         elif isinstance(source := self.orm(), DjangoSource):
             with (
@@ -234,18 +236,18 @@ class InlineDatabase:
             with real.transaction() as db, self._enclosing(db):
                 yield db
         else:
-            with real.transaction(alone=True) as db, self._taking_over():
+            with real.transaction(alone=True) as db, self._joining_real():
                 yield db
 
     @asynccontextmanager
     async def calling_async(self) -> AsyncIterator[Any]:
         """Open a transaction for an async handler or `on_start` function, and yield its `db`."""
         if (connection := self.test_connection()) is not None:
-            async with self._in_test_async(connection, encloses=True) as db:
+            async with self._test_savepoint_async(connection, encloses=True) as db:
                 yield db
         else:
             async with self.real().transaction_async(alone=True) as db:
-                with self._taking_over():
+                with self._joining_real():
                     yield db
 
     def with_commit_hooks(self) -> AbstractContextManager[None]:
@@ -273,7 +275,7 @@ class InlineDatabase:
             await in_orm_thread(hooks.close)()
 
     @contextmanager
-    def _in_test(self, connection: Any, *, encloses: bool) -> Iterator[Any]:
+    def _test_savepoint(self, connection: Any, *, encloses: bool) -> Iterator[Any]:
         is_alchemy = failures.library(connection) == "sqlalchemy"
         with ExitStack() as stack:
             stack.enter_context(_savepoint(connection) if is_alchemy else connection.transaction())
@@ -284,7 +286,7 @@ class InlineDatabase:
         borrowed.committed()
 
     @asynccontextmanager
-    async def _in_test_async(self, connection: Any, *, encloses: bool) -> AsyncIterator[Any]:
+    async def _test_savepoint_async(self, connection: Any, *, encloses: bool) -> AsyncIterator[Any]:
         core = getattr(connection, "sync_connection", None)
         async with connection.transaction() if core is None else in_greenlet(_savepoint(core)):
             borrowed = self._borrow(connection)

@@ -41,7 +41,7 @@ def adopt_open_blocks() -> None:
         _adopted_blocks.update(getattr(connection, "atomic_blocks", ()))
 
 
-def _is_tests(block: Any) -> bool:
+def _belongs_to_test(block: Any) -> bool:
     return getattr(block, "_from_testcase", False) or block in _adopted_blocks
 
 
@@ -50,7 +50,7 @@ def watch_own_block(db: Any) -> Callable[[], bool]:
     to the test's, is still open.
     """
     blocks = db.atomic_blocks
-    outermost = next((each for each in blocks if not _is_tests(each)), None)
+    outermost = next((each for each in blocks if not _belongs_to_test(each)), None)
     return lambda: outermost in blocks
 
 
@@ -61,7 +61,7 @@ def would_autocommit(db: Any) -> bool:
     We can be sure of that only inside a request, a handler, a commit hook or a management command.
     Other code that a test calls directly may, in production, run in its caller's transaction.
     """
-    if not (db.atomic_blocks and _is_tests(db.atomic_blocks[-1])):
+    if not (db.atomic_blocks and _belongs_to_test(db.atomic_blocks[-1])):
         return False
     return any(_is_entry(frame) or _is_view_without_transaction(frame, db) for frame in _callers())
 

@@ -86,7 +86,7 @@ def bound_connection(db: Any) -> Any:
         return None
     bind = db.bind
     # With Flask-SQLAlchemy, a test puts its connection into `db.engines`, which `get_bind` reads.
-    if bind is None and not _is_services(session):
+    if bind is None and not _is_made_by_service(session):
         with suppress(import_module("sqlalchemy.exc").UnboundExecutionError):
             bind = session.get_bind()
     return bind if hasattr(bind, "in_transaction") else None
@@ -100,11 +100,11 @@ def is_on(db: Any, test_connection: object) -> bool:
     if test_connection is None:
         return False
     if (session := session_of(db)) is not None:
-        return _is_services(session)
+        return _is_made_by_service(session)
     return db is test_connection or type(db) is not type(test_connection)
 
 
-def _is_services(session: object) -> bool:
+def _is_made_by_service(session: object) -> bool:
     """Return whether a service has made this session. A service replaces the session's `get_bind`
     to bind it to its own connection.
     """

@@ -68,9 +68,9 @@ class HandlerCall:
     """Whether the call has not started yet, because it waits for a share of the concurrency that
     several handlers have in common.
     """
-    in_transaction = False
-    """Whether the handler's work or its commit is under way. With `transaction=False`, that commit
-    is the one that records the message as done.
+    is_working = False
+    """Whether the handler's work or its commit is under way. With `transaction=False`, whether the
+    function is running or its outcome is being recorded.
     """
     has_succeeded = False
     """Whether a function with `transaction=False` has returned normally, and so must not run
@@ -78,7 +78,7 @@ class HandlerCall:
     """
     thread: int | None = None
     """The id of the thread that makes the call, or None for an async call."""
-    cancel_statement: Callable[[], object] | None = None
+    cancel_work: Callable[[], object] | None = None
     """Cancels the database statement that the handler is waiting for, or the task of an async
     handler with `transaction=False`. This function doesn't block.
     """

@@ -53,7 +53,7 @@ class Rebalancer:
         self._finished = 0
         self._limit: int | None = None
         """The limit on the prefetch, in messages, or None if no backlog has been released yet."""
-        self._carried: list[HandlerCall] = []
+        self._running_at_release: list[HandlerCall] = []
         """The calls that were running when the backlog was last released. A release starts a new
         consumer at the broker, whose prefetch doesn't count these calls' messages. So we deduct the
         calls from the limit.
@@ -64,7 +64,7 @@ class Rebalancer:
         """Count a message whose call has ended. A worker calls this method."""
         if not call.is_recalled:
             self._finished += 1
-        if self._carried:
+        if self._running_at_release:
             self._timer.call_soon(self._apply_limit)
 
     # --- in the client's event loop -------------------------------------------------------------
@@ -108,15 +108,17 @@ class Rebalancer:
 
     def _release(self, limit: int) -> None:
         self._loop.suspended = True
-        self._carried = self._calls.snapshot()
-        for call in self._carried:
+        self._running_at_release = self._calls.snapshot()
+        for call in self._running_at_release:
             call.is_recalled = call.waiting_for_slot
         self._limit = limit
         self._apply_limit()
         self._timer.check_now()  # the check requeues the messages, and then resumes the receiver
 
     def _apply_limit(self) -> None:
-        self._carried = [each for each in self._carried if self._calls.get(each.key) is each]
+        self._running_at_release = [
+            each for each in self._running_at_release if self._calls.get(each.key) is each
+        ]
         if self._limit is not None:
-            slots = sum(each.state is not CallState.MEMBER for each in self._carried)
+            slots = sum(each.state is not CallState.MEMBER for each in self._running_at_release)
             self._source.limit_prefetch(max(self._limit - slots, 0))
