@@ -63,7 +63,8 @@ class Directory:
     def __init__(self, identity: Identity, source: RecordSource) -> None:
         self.identity = identity
         self.generation = 0
-        """A counter that grows when the identity's files or a cached group record change.
+        """A counter that grows when the identity's files or a cached group record change, and
+        when a newer CRL can't be stored.
 
         The counter is part of `state`. So after an increment, the cached key records are verified
         again, and the keys that encrypt messages are replaced.

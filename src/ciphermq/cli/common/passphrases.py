@@ -104,8 +104,8 @@ def existing(
     phrase = given(file)
     if phrase is not None:
         return phrase
-    # This command also opens the CA, and `--passphrase-file` gives the CA's passphrase. So the
-    # prompt must name the identity's own option.
+    # This command also opens the CA, and `--passphrase-file` gives the CA's passphrase. So if there
+    # is no terminal to ask at, the error must name the identity's own option and variable.
     if given is given_for_identity:
         return _ask(f"Passphrase of {what}", "--identity-passphrase-file", IDENTITY_VARIABLE)
     return _ask(f"Passphrase of {what}")

@@ -11,7 +11,7 @@ too large or their queue is full. The other messages are moved regardless.
 
 A third (`KEPT`) is for queues that would expire while a move is interrupted. It holds the messages
 that such a queue has received from the other broker so far. When the move resumes, these messages
-go back into their queue before any others.
+go back into their queue before any more messages are moved there.
 """
 
 from __future__ import annotations

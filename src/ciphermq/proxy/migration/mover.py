@@ -174,9 +174,10 @@ class Mover:
                 self._expiry_at_risk = bool(self._expiring)
         if self._expiring and self.record.step != "remapped":
             try:
-                # An earlier attempt may have left messages in the temporary vhost `KEPT`, which
-                # belong after those in the queue. Put them back into the queue first, so that all
-                # messages are then saved in the right order.
+                # The move may have stopped while it was putting the messages from the temporary
+                # vhost `KEPT` back into their queue. The queue then has the oldest messages, and
+                # `KEPT` has those that follow. So put the rest back first, and then save all of
+                # them in their order.
                 await take_back(self.vhost, target, target, self._progress, KEPT)
                 await self._set_vanishing_aside(target, KEPT)
             except CipherMQError:
