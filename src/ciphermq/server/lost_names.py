@@ -2,9 +2,10 @@
 
 An empty broker would give each name to the first client that declares it, and would tell senders
 that their receivers don't exist. So for `RECOVERY_PERIOD` the broker expects (*awaits*) the names
-on its last saved list to be declared again (`ciphermq.server.storage.names`). Only the former owner
-may declare such a name, and whoever needs it meanwhile gets `Unavailable`, which clients of every
-version retry.
+on its last saved list to be declared again (`ciphermq.server.storage.names`). Such a name may be
+declared only by its former owner, an administrator, or a client with an access rule for it. An
+inbox comes back only when its key record is registered again. Whoever needs a name meanwhile gets
+`Unavailable`, which clients of every version retry.
 
 The list may be lost, too. Then the broker falls back on two things: it protects the names that the
 access rules mention, and when a client registers its key record, the broker deletes any plain queue

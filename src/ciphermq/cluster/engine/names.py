@@ -12,8 +12,9 @@ from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, Queu
 RESERVED: Final = "ciphermq."
 """The prefix of the names that the servers reserve for their own queues and exchanges."""
 BUILT_IN: Final = frozenset({"amq.direct", "amq.fanout", "amq.topic"})
-"""The exchanges that every virtual host has. Clients may declare them, and RabbitMQ never deletes
-them."""
+"""Those of RabbitMQ's built-in exchanges that clients may declare. Every virtual host has them, and
+RabbitMQ never deletes them.
+"""
 
 # RabbitMQ itself accepts any UTF-8 in a name, but the AMQP library accepts only these characters.
 # If a server of an earlier release found another name in the catalog, it would stop counting all

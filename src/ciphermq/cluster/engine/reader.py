@@ -342,7 +342,10 @@ class QueueReader:
     # --- consuming ----------------------------------------------------------------------------
 
     def adjust(self) -> None:
-        """Update RabbitMQ's prefetch in the background, to what the client's consumers can take."""
+        """Raise RabbitMQ's prefetch in the background, if the client's consumers need more.
+
+        The prefetch is never lowered, but the reader stops consuming if it needs no batch at all.
+        """
         if not self._prefetch_suffices(self._wanted()) and not self._adjusting and not self.closed:
             self._adjusting = True
             self._start(self._adjust())
