@@ -218,7 +218,8 @@ class MessageHistory:
             " FROM ciphermq_service_attempts WHERE message = $1::text",
             self._key,
         )
-        if not (row := _Row(*found)).last_copy:  # a new row: prune whenever the table grows
+        # The row is new. We delete old rows whenever the table grows, which keeps its size bounded.
+        if not (row := _Row(*found)).last_copy:
             yield from prune()
         if was_dead_letter := (yield Sql(_EXISTS, self._dead_letter_key)):
             yield Sql(_DELETE, self._dead_letter_key)
@@ -258,11 +259,12 @@ def _chosen_delay(row: _Row, timeout: float, chosen: HandlerBackoff) -> float:
     if not (row.failures or row.unfinished):
         return 0
     elapsed = (now_ms() - row.at_ms) / 1000
-    # A call that times out or ends with its process can't store a pause. So that pause is computed
-    # here, and counts from the call's start.
+    # The last call has timed out or ended with its process, so it could not store when the next
+    # attempt is due. In that case we compute the pause here, and count it from the call's start.
     pause = chosen.pause_after(row.failures + row.unfinished) if row.unfinished else 0
     left = pause - elapsed
-    if not 0 < left <= limits.MAX_REQUEUE_DELAY + limits.CLOCK_SKEW:  # or else a clock is wrong
+    # The pause is over, or it ends so far in the future that a clock must be wrong.
+    if not 0 < left <= limits.MAX_REQUEUE_DELAY + limits.CLOCK_SKEW:
         return 0
     # The unfinished call may still be running in another replica. If it succeeds there, this
     # delivery is a duplicate, and should be acked soon. So we wait only briefly, and not for a

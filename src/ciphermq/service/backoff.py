@@ -41,7 +41,9 @@ class HandlerBackoff:
         return can_delay
 
     def pause_after(self, failures: int) -> float:
-        """Return the seconds to wait after this many failures, from 0 to a day."""
+        """Return the seconds to wait after this many failures. The result is between 0 and a
+        day.
+        """
         try:
             return _checked_pause(self._function(failures))
         except (Exception, SystemExit) as error:  # noqa: BLE001 - the retry must go on

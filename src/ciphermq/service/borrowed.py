@@ -138,7 +138,7 @@ class BorrowedConnection:
 
     @contextmanager
     def savepoint(self) -> Iterator[Any]:
-        """Yield `db` inside a savepoint. Call this within `working` or `transaction`."""
+        """Yield `db` inside a savepoint. A transaction must already be open."""
         with APPLICATION.savepoint(self.connection):
             yield self.connection
 

@@ -28,8 +28,9 @@ Each of those handlers can also run one call of its own.
 """
 
 SERVICE_FEWER_CALLS: Final = 5.0  # limit
-"""How long a service runs fewer calls after PostgreSQL has refused a connection, before it tries
-more again."""
+"""For how long a service runs fewer concurrent calls after PostgreSQL has refused a connection.
+After that, it gradually allows more again.
+"""
 
 _DOUBLINGS: Final = 20
 """After a refused login, the limit on concurrent calls grows by an amount that doubles each second.

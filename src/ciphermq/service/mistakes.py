@@ -40,8 +40,8 @@ class NeverRunHint:
 
     def expect_run(self, handler: object) -> None:
         """Arrange for the hint at exit, if `handler` is defined in the script that is being run."""
-        # A script that was given arguments may have another job than to run its service, so it gets
-        # no hint.
+        # A script that was started with arguments may be doing something other than running its
+        # service, so it gets no hint.
         is_script = len(sys.argv) == 1 and sys.argv[0].endswith(".py")
         if is_script and getattr(handler, "__module__", None) == "__main__":
             atexit.unregister(self._print)

@@ -49,7 +49,9 @@ def within_remember(options: SendOptions, name: str, remember: float | None) -> 
 
 
 async def keep_pruning(database: ServiceDatabase, remember: float) -> None:
-    """Prune now and every hour, until cancelled. A failure delays only the pruning."""
+    """Delete the Inbox's entries that are older than `remember`, now and then every hour, until
+    cancelled. After a failure, the service goes on and the prune is retried later.
+    """
     remember = min(remember, clock.source.time())  # infinity can't be stored in a column
     while True:
         try:

@@ -542,10 +542,11 @@ class Service:
     def why_not_ready(self) -> str | None:
         """Answer a readiness probe.
 
-        A service is ready while it is connected to its broker, can use its database, has a valid
-        certificate and the right time, and consumes or stands by for each queue, with its bindings
-        and its group's key. It stays ready while the broker confirms nothing, because `send` still
-        stores messages. The metric `ciphermq_outbox_stalled_seconds` shows that.
+        A service is ready while it is connected to its broker, can use its database, and has a
+        valid certificate and a correct clock. It must also consume from each handler's queue, or be
+        that queue's standby, and have the queue's bindings and group key. It stays ready while the
+        broker confirms nothing, because `send` still stores messages. The metric
+        `ciphermq_outbox_stalled_seconds` shows that.
 
         Returns:
             None if the service is ready, otherwise the reason.

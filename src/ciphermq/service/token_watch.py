@@ -1,7 +1,8 @@
 """Checks regularly that a service can use the hardware token that holds its keys.
 
-Without the token, a service still consumes from its queues, but opens no message. Other replicas
-may take all messages meanwhile, so only a regular check shows that the token has gone or is back.
+Without the token, a service still consumes from its queues, but can't decrypt any message. Other
+replicas may take all messages meanwhile, so only a regular check shows that the token has gone or
+is back.
 """
 
 from __future__ import annotations

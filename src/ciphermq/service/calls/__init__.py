@@ -1,3 +1,3 @@
-"""Takes messages from a queue to a service's handler: the worker, the calls, and the
-settlements.
+"""Takes messages from a queue, calls a service's handler with them, and acks, releases or rejects
+each message.
 """

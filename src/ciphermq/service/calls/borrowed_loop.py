@@ -18,8 +18,8 @@ T = TypeVar("T")
 
 
 class BorrowedLoop(Loop):
-    """Gives a blocking client the service's running event loop, in place of a loop in a thread of
-    its own.
+    """Lets a blocking client use the service's running event loop. Such a client would otherwise
+    start its own loop in a thread.
     """
 
     def __init__(self) -> None:

@@ -77,7 +77,9 @@ class RollBack(Exception):
 
 
 class HandlerCaller(Settler):
-    """Makes and settles the calls of one handler. Threads may share this object."""
+    """Calls one handler, and decides for each message whether to ack, release or reject it. Threads
+    may share this object.
+    """
 
     def __init__(
         self,
@@ -335,7 +337,9 @@ class HandlerCaller(Settler):
         self._database_failed = False
         handler = self._handler
         if handler.key is not None:
-            key = handler.key(payload)  # raises the error that `key_of` has hidden
+            # If the `key` function fails for this payload, `key_of` has suppressed the error.
+            # Calling the function again raises it here, where it counts as a failed attempt.
+            key = handler.key(payload)
             hash(key)
             handling.check_result(key, "key function")
         given = (payload, db) if handler.has_transaction else (payload,)
@@ -430,8 +434,8 @@ class HandlerCaller(Settler):
         finally:
             # If the message was rejected, the log line about that already shows the exception.
             if error is not None and not is_rejected:
-                # Error trackers show records of level error. They need only the first failure, not
-                # every retry.
+                # Error trackers report log records of level ERROR. They should get only a message's
+                # first failure, so the retries are logged as warnings.
                 log = _log.warning if history.earlier_failures else _log.error
                 log("a handler failed", **self._names(message), exc_info=error)
 
@@ -551,8 +555,8 @@ def _exit_refused() -> UsageError:
 
 
 def span_of(message: HandlerMessage) -> AbstractContextManager[None]:
-    """Return a block with the call's tracing span. It does nothing unless the application uses
-    tracing.
+    """Return a context manager for the call's OpenTelemetry span. It does nothing unless the
+    application uses OpenTelemetry.
     """
     if tracing.API not in sys.modules:
         return _NO_SPAN
@@ -582,7 +586,8 @@ def _diagnose(inbox: object, error: Exception, message: Message) -> HandlerFailu
     """Classify a call's error: the message's fault, an outage, a conflict, and so on. This function
     may block to ask the database.
     """
-    if isinstance(error, OutboxFull | CertificateError):  # `send` can't work now
+    # The handler can't send any message now, so the error is not this message's fault.
+    if isinstance(error, OutboxFull | CertificateError):
         return HandlerFailure.OUTAGE
     if (failure := handling.failure_of(error)) <= HandlerFailure.OUTAGE:
         return failure

@@ -1,8 +1,8 @@
 """The message that a service's handler gets. It defers the handler's settlements and replies.
 
 A nack, release or reject waits until the transaction is rolled back and the service has updated its
-own count of attempts. The broker must count no attempts: a dead letter that the broker makes gets
-no receipt, so its sender would resend the message forever.
+own count of attempts. The broker must not count these attempts. If the broker itself turned the
+message into a dead letter, the sender would get no receipt, and would resend the message forever.
 
 A reply waits for the commit, or for the handler's own rejection to be stored. Otherwise it could
 tell the requester of an effect that is then rolled back.

@@ -15,7 +15,7 @@ from ciphermq.errors import UsageError
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 
 _RECENT: Final = 1.0
-"""Seconds for which an answer counts as recent."""
+"""Seconds for which `recent` reuses the broker's last answer."""
 
 
 class QueueLimit:

@@ -78,7 +78,9 @@ class QueueWorker:
             self._open_inbox = database.inbox
         else:
             self.concurrency = handler.concurrency or 1 + SERVICE_SPARE_CALLS
-            self._is_async = False  # `ClaimedCaller` starts a coroutine from a thread
+            # `ClaimedCaller` always works in threads, and starts an async handler in the event loop
+            # itself.
+            self._is_async = False
             self._open_inbox = database.inbox_for_threads
         self._caller = caller
         self._admission = caller.admission
@@ -182,8 +184,9 @@ class QueueWorker:
     async def _let_calls_end(self, task: asyncio.Task[None], records_until: float) -> None:
         while not task.done() and min(self._ages(), default=1) < 1:
             await asyncio.wait((task,), timeout=_POLL)
-        # A function with `transaction=False` may have returned while its record still waits for the
-        # database. If the process ended now, another worker would run the function again.
+        # A handler with `transaction=False` may have returned while the database is unavailable, so
+        # that its message is not yet recorded as done. If the process ended now, another worker
+        # would run the handler again.
         while self._has_pending_record() and clock.source.monotonic() < records_until:  # noqa: ASYNC110
             await asyncio.sleep(_POLL)
         if self._receiving and min(self._ages(), default=0) < _ALL_HUNG:
@@ -251,7 +254,9 @@ class QueueWorker:
             senders=handler.senders,
             routes=handler.routes,
             max_size=largest,
-            max_payload=largest,  # never write a payload to a file, which would hold plaintext
+            # A larger payload would be spooled to a temporary file as plaintext, so we keep all
+            # payloads in memory.
+            max_payload=largest,
             exclusive=handler.key is not None,
             whole_stream=True,
             on_gap=self._count_gap,

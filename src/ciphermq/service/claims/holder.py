@@ -19,7 +19,9 @@ from ciphermq.service.claims.store import ClaimStore
 from ciphermq.service.claims.table import Claim
 
 SERVICE_CLAIM_RENEWAL: Final = 10.0  # limit
-"""How often a worker renews the claims of its running calls."""
+"""How often a worker renews the claims (leases) on the messages that it is handling with
+`transaction=False`.
+"""
 
 _RETRY_PAUSE: Final = 1.0
 """Seconds to wait before trying again when the claims could not be renewed."""

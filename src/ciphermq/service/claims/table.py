@@ -11,8 +11,8 @@ from ciphermq._common import limits
 from ciphermq.client.database.operations import Operation, Sql
 
 SERVICE_CLAIM: Final = 45.0  # limit
-"""How long the claim of a call with `transaction=False` lasts without a renewal. After a worker's
-death, another worker can repeat the call once the claim has expired.
+"""How long the claim (lease) on a message that is handled with `transaction=False` lasts without a
+renewal. If a worker dies, another worker can repeat its call once the claim has expired.
 """
 
 SCHEMA: Final = (
@@ -52,8 +52,9 @@ class Claim(NamedTuple):
 
 
 def take(claim: Claim, now_ms: int, *, may_take_over: bool = True) -> Operation[bool]:
-    """Store the claim and return True, or return False if another worker has the message. Another
-    worker's expired claim is replaced if `may_take_over` is true.
+    """Store the claim (a lease on a message) and return True, or return False if another worker
+    holds a claim on that message. Another worker's expired claim is replaced if `may_take_over` is
+    true.
     """
     expires_ms = _expiry(now_ms)
     yield Sql(_TAKE, *claim, expires_ms, now_ms if may_take_over else 0)
@@ -67,13 +68,17 @@ def take(claim: Claim, now_ms: int, *, may_take_over: bool = True) -> Operation[
 
 
 def renew(claims: Sequence[Claim], now_ms: int) -> Operation[None]:
-    """Extend the claims, even expired ones, unless another worker has taken them over."""
+    """Postpone the expiry of our claims on messages, even if they have already expired. A claim
+    that another worker has taken over is left as it is.
+    """
     for claim in claims:
         yield Sql(_SET_EXPIRY, *claim, _expiry(now_ms))
 
 
 def release(claim: Claim) -> Operation[bool]:
-    """Delete the claim and return True, or return False if another worker has taken it over."""
+    """Delete our claim on a message and return True. Return False if our claim had expired, and
+    another worker now holds one.
+    """
     yield Sql(_DELETE, *claim)
     return not (yield Sql(_FIND, claim.message))
 

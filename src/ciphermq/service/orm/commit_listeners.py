@@ -121,7 +121,9 @@ class CommitListeners:
 
     @contextmanager
     def own_commit(self) -> Iterator[None]:
-        """Mark the commits in the block as ours, which the application has not asked for."""
+        """Mark the commits in the block as made by CipherMQ, and not by the application. Such a
+        commit skips the `before_commit` listeners if they have already seen all changes.
+        """
         former = self._is_own_commit
         self._is_own_commit = True
         try:

@@ -46,7 +46,9 @@ class GlobalSession:
             with self._context:
                 yield
         finally:
-            served.clear()  # copies of the context still refer to this dict
+            # Tasks that the handler has started have copies of the context, which still refer to
+            # this dict. Emptying it keeps the session out of those copies.
+            served.clear()
             variable.set(former)
 
 

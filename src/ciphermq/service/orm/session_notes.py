@@ -166,8 +166,8 @@ def _sqlalchemy_attributes() -> frozenset[str]:
 
 
 def _is_in(inner: Any, outer: Any) -> bool:
-    """Return whether the transaction `inner` is `outer` or nested in it. None stands for the real
-    transaction.
+    """Return whether the session's transaction `inner` is `outer` or nested in it. None stands for
+    the database transaction around all of the session's transactions.
     """
     while inner is not None and inner is not outer:
         inner = inner.parent

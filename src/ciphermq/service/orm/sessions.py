@@ -195,8 +195,8 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
         if is_outermost:
             with listeners.own_commit():
                 session.commit()
-            # Call the listeners after the commit, since inside it they could not load expired
-            # attributes.
+            # We call the `after_commit` listeners once `commit()` has returned, because they could
+            # not load expired attributes while the commit is in progress.
             listeners.after_commit()
         elif enclosing is None:
             listeners.hand_over()
@@ -216,8 +216,9 @@ def _join(session: Any, connection: Any) -> None:
     session.join_transaction_mode, session.autobegin = "create_savepoint", True
     engine, get_bind = connection.engine, session.get_bind
 
-    # We wrap `get_bind` instead of setting `bind`, because a session's `binds`, or its own
-    # `get_bind`, may name the same engine.
+    # Setting `session.bind` would not be enough, because the session's `binds`, or its own
+    # `get_bind`, may still choose the engine for a statement. So we wrap `get_bind`, and return our
+    # connection whenever it chooses that engine.
     def joined_bind(*args: Any, **kwargs: Any) -> Any:
         bind = get_bind(*args, **kwargs)
         return connection if bind is engine else bind

@@ -1,8 +1,9 @@
 """Resolves the ORM object given as a service's `database` to its current connections or engine.
 
-A service is created at import, when Django may have no settings yet, and an application factory has
-not made its engine. Tests also replace both later. As in `client.database.drivers`, an object is
-recognised by the package of its class.
+A service is created at import time. Django may have no settings yet then, and an application
+factory has not yet made its engine. Tests may also replace the settings or the engine later. So the
+object is resolved anew at each use. As in `client.database.drivers`, an object is recognised by the
+package of its class.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ class DjangoSource:
         return import_module("django.db").connections[self.alias]
 
     def connect(self) -> AbstractContextManager[Any]:
-        """Open this thread's connection, and return a block that yields it and leaves it open."""
+        """Open this thread's connection. Return a context manager that yields the connection, and
+        leaves it open on exit.
+        """
         connection = self.connection()
         is_new = connection.connection is None
         connection.ensure_connection()
@@ -187,8 +190,8 @@ def _of_scoped(scoped: Any, extension: Any) -> AlchemySource:
     if not flask_apps.is_extension(extension):
         return AlchemySource(_bind_of(sessions), sessions, scoped, flask_apps.current())
     app, engine = flask_apps.app_and_engine(extension)
-    # A test may have replaced `db.session` by plain sessions, which have their own engine and
-    # ignore the extension's.
+    # Flask-SQLAlchemy's own sessions have the option `db`, and use the extension's engine. But a
+    # test may have replaced `db.session` with ordinary sessions that are bound to another engine.
     return AlchemySource(engine if "db" in options else _bind_of(sessions), sessions, scoped, app)
 
 

@@ -1,9 +1,10 @@
 """Lets an application write to SQLite inside a loop over a query's rows.
 
-A half-read cursor keeps its connection on the database's state at the query's start. Once the relay
-or a handler has written anything, SQLite fails that connection's next write at once, with "database
-is locked". So before a connection begins to write, its open cursors read their remaining rows into
-memory. A loop that only reads, or that is inside one transaction, still gets its rows on demand.
+While a cursor has unread rows, its connection keeps the snapshot of the database from the query's
+start. Once the relay or a handler has written anything, SQLite fails that connection's next write
+at once, with "database is locked". So before a connection begins to write, its open cursors read
+their remaining rows into memory. A loop that only reads, or that is inside one transaction, still
+gets its rows on demand.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Warns when an application closes its own SQLAlchemy session without committing a send.
 
-Suppose that a route calls a function which commits, and sends a message afterwards. The route's
-dependency then closes the session, which rolls back, and the message is lost without any error.
+Suppose that a FastAPI route commits its session, and sends a message afterwards. The route's
+dependency then closes the session. That rolls the send back, and the message is lost without any
+error.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ def _listen() -> None:
 
 
 def note_decision(session: Any) -> None:
-    """Stop watching a session whose outermost transaction was explicitly committed or rolled
-    back.
+    """Note that the application has explicitly committed or rolled back a session's outermost
+    transaction, so that no warning about an uncommitted send is needed.
     """
     if not session.in_nested_transaction():
         session.info.pop(_HAS_SEND, None)

@@ -48,7 +48,8 @@ def _app_context(source: AlchemySource) -> AbstractContextManager[object]:
 
 @contextmanager
 def _fresh_session(scoped: Any) -> Iterator[None]:
-    # Under `InlineBroker`, the call runs in the test's thread, which may have a session already.
+    # Under `InlineBroker`, the handler runs in the test's thread, which may already have a session.
+    # We set that session aside, and restore it afterwards.
     former = scoped() if scoped.registry.has() else None
     scoped.registry.clear()
     try:

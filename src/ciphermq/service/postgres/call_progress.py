@@ -13,8 +13,9 @@ from ciphermq.service.call_slots import NoConnection
 from ciphermq.service.database import log_failed_hook
 
 SERVICE_CONNECTION_WAIT: Final = 150.0  # limit
-"""How long a call may wait for a pool or a login before its handler's timeout begins. psycopg's
-default for a login is 130 seconds."""
+"""How long a call may wait for a connection, from a pool or by a new login, before its handler's
+timeout begins. This is longer than psycopg's default timeout for a login, 130 seconds.
+"""
 
 
 class CallProgress:

@@ -1,4 +1,6 @@
-"""A service's claims in PostgreSQL. They use the Inbox's connection, and the server's clock."""
+"""Stores a service's claims (leases on messages) in PostgreSQL. The statements run on the Inbox's
+own connection, and expiry follows the server's clock.
+"""
 
 from __future__ import annotations
 
@@ -35,16 +37,18 @@ class _ClaimTables(TableSet):
         )
 
     def create(self) -> Operation[None]:
-        """Create the tables in the Inbox's schema.
+        """Create the table of claims in the schema that has the Inbox.
 
-        The members of a group each have a schema of their own, and share an Inbox in a later schema
-        of their search paths. They must share their claims too.
+        Services that are members of one group may each have a schema of their own, and share an
+        Inbox in a later schema of their search paths. They handle the same messages, so they must
+        share their claims too.
         """
         ((path,),) = yield Sql("SELECT current_setting('search_path')")
         inbox = yield from _schema_of("ciphermq_inbox_done")
         is_missing = (yield from _schema_of("ciphermq_claims")) is None
-        # Django's `migrate` also runs this for projects without such handlers, and must not fail
-        # for lack of a privilege on the Inbox's schema.
+        # Django's `migrate` runs this code even for projects that have no handler with
+        # `transaction=False`. It must not fail there just because the role lacks a privilege on the
+        # Inbox's schema.
         if inbox is not None and is_missing and (yield Sql(_MAY_CREATE, inbox)):
             yield Sql(_SET_PATH, inbox)
         yield from super().create()
@@ -55,7 +59,7 @@ CLAIM_TABLES: Final = _ClaimTables("claim", table.SCHEMA, failure=InboxError)
 
 
 class PostgresClaims(ClaimStore):
-    """The claims that all replicas of a service share."""
+    """The claims (leases on messages) in PostgreSQL, which all replicas of a service share."""
 
     def __init__(self, login: DatabaseLogin, connection: OwnConnection) -> None:
         self._login = login
@@ -95,8 +99,9 @@ class PostgresClaims(ClaimStore):
 
 
 def _take(claim: Claim, message: Message) -> Operation[Known | None]:
-    # The claim must come before the lookup. In the other order, a worker could record the message
-    # and delete its claim between our two statements, and we would see neither.
+    # We must take the claim before we look the message up in the Inbox. In the other order, another
+    # worker could record the message as done and delete its claim between our two statements. We
+    # would then see neither, and handle the message again.
     if not (yield from table.take(claim, (yield from _now_ms()))):
         return None
     (known,) = yield from inbox_tables.find_durably([(message.origin, message.bits)])

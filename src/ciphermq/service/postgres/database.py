@@ -73,8 +73,10 @@ race.
 """
 
 SERVICE_STALE_POOL: Final = 30.0  # limit
-"""How long the application's pool may give a service read-only connections while the database has
-a primary. Then the service exits, for its supervisor to restart it."""
+"""For how long a service tolerates read-only connections from the application's pool while the
+database has a writable primary, as after a failover. Then the service exits, so that its supervisor
+restarts it.
+"""
 
 _NO_BLOCK: Final = nullcontext()
 

@@ -1,7 +1,8 @@
-"""A service's Inbox in PostgreSQL. It skips the lookup for a first delivery, because writing the
-Inbox's entry finds any duplicate.
+"""A service's Inbox in PostgreSQL, which saves a query for most messages.
 
-Other receivers can't do that, because their application may use a message without a transaction.
+An ordinary Inbox looks each message up before delivering it, because the application may use the
+message without a transaction. A service's handler transaction begins by inserting the message's
+Inbox row, and that insert finds any duplicate. So this Inbox skips the lookup for a first delivery.
 """
 
 from __future__ import annotations
@@ -20,8 +21,11 @@ from ciphermq.service.postgres.time_limits import TimeLimits
 
 
 class ServiceInbox(PostgresInbox):
-    """An Inbox that looks each message up only until a first entry has shown that the transactions'
-    isolation level is not serialisable.
+    """An Inbox that skips the duplicate lookup before a first delivery, and relies on the handler's
+    transaction to find duplicates.
+
+    It starts doing so once a handler's transaction has shown that the isolation level is not
+    serialisable.
     """
 
     _has_claimed = False
@@ -40,8 +44,9 @@ class ServiceInbox(PostgresInbox):
     async def prune_in_steps(self, remember: float) -> AsyncIterator[int]:
         """See `ServiceDatabase.prune_inbox`. This takes no further connection."""
         remember_ms = int(remember * 1000)
-        # First delete up to the previously stored cut-off, because a long-running snapshot may keep
-        # the new cut-off from being used yet.
+        # Pruning stores a cut-off time, and later deletes the rows before it. A long-running
+        # snapshot may keep a new cut-off from being used yet. So we first delete up to the cut-off
+        # that the previous prune has stored.
         async for count in self._deleting(remember_ms):
             yield count
         await self._own.run_async(tables.forget_before(self._now_ms(), remember_ms))
@@ -59,7 +64,8 @@ class ServiceInbox(PostgresInbox):
     def _joined_entry(
         self, work: tables.Work, seq: int, handler_timeout: float
     ) -> JoinedWrite | None:
-        # The first `_claim` also checks the version of the tables, so it must not be skipped.
+        # The first ordinary write of an Inbox row also checks the version of the tables. So we send
+        # a row together with BEGIN only after that has happened.
         if not (self._has_claimed and len(work) == 1):
             return None
         return tables.new_entry(*work[0], seq, handler_timeout)
@@ -77,8 +83,9 @@ class ServiceInbox(PostgresInbox):
         self._has_claimed = True
         if marks.with_others is not None:
             self.trust_entries()
-        # This connection has another isolation level, so the write could not search for other
-        # entries. But `admit` may have skipped its lookup, so look up every batch now.
+        # At this connection's isolation level, the insert could not search for other Inbox rows of
+        # the same message. But `admit` may have skipped its lookup, relying on that search. So we
+        # look up every batch now.
         elif searches and self._trusts_entries:
             marks = marks._replace(with_others={origin.batch_id for origin, _ in work})
         return (yield from tables.done_before(work, marks))

@@ -35,7 +35,9 @@ from ciphermq.service.call_slots import CallSlots
 from ciphermq.transport import sockets
 
 SERVICE_SPARE_CONNECTIONS: Final = 10  # limit
-"""Connections that a service keeps for `Service.transaction`, beside those of its handlers."""
+"""How many connections a service's pool may keep for `Service.transaction`, in addition to those
+for its handlers.
+"""
 
 SERVICE_SILENT_CONNECTION: Final = 10.0  # limit
 """Seconds after which a service checks on a transaction that is still open. If another server has
@@ -96,11 +98,13 @@ class _Session(PooledSession):
         self.returned_at = clock.source.monotonic()
 
     def borrowed_for(self, now: float) -> float:
-        """Return the seconds for which the present borrower has had the connection, or 0."""
+        """Return for how many seconds the connection has been borrowed, or 0 if it is idle."""
         return now - (self.borrowed_at or now)
 
     def is_unanswered(self, now: float) -> bool:
-        """Return whether the borrower's ``BEGIN`` has had no answer for too long."""
+        """Return whether the connection has been borrowed for too long without an answer to its
+        ``BEGIN``.
+        """
         return not self.has_begun and self.borrowed_for(now) > 3 * SERVICE_SILENT_CONNECTION
 
     def is_still_open(self) -> bool:
@@ -146,8 +150,8 @@ class OwnPool:
         """The names of the drivers that the service's functions need."""
 
     def check(self, *, is_async: bool) -> None:
-        """Raise `UsageError` unless the driver for this kind of function is installed, and note
-        that it is needed.
+        """Raise `UsageError` unless the driver for a function is installed: asyncpg if it is async,
+        and psycopg otherwise. Also note that the service needs this driver.
         """
         if not is_async and find_spec("psycopg") is None:
             raise NotInstalled(
@@ -161,7 +165,8 @@ class OwnPool:
         """Keep returned connections open for reuse during the block, which spans the service's
         run.
         """
-        # An unsupported version of a driver must end the service now, at its start.
+        # `hooks_for` raises if we can't hook the installed version of a driver. We check that now,
+        # so that the service fails at its start and not at its first message.
         for driver in sorted(self._drivers):
             guard_hooks.hooks_for(driver, import_module(driver).Connection)
         self._most_idle, self._process = size + SERVICE_SPARE_CONNECTIONS, os.getpid()

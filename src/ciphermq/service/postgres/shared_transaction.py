@@ -28,7 +28,8 @@ _UNKNOWN_STATE: Final = (
     "into the SQL: text(\"SELECT set_config('app.tenant', :value, true)\")"
 )
 
-# Objects with an oid of 16384 or more are not built in, and an index finds them quickly.
+# The queries below look only at objects with an oid of 16384 or more, because lower oids are built
+# into PostgreSQL. An index makes that condition fast.
 _DEPENDENCIES: Final = (
     "pg_catalog.pg_depend WHERE refclassid = 'pg_catalog.pg_proc'::regclass AND refobjid >= 16384"
 )

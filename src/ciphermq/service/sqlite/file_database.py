@@ -108,7 +108,8 @@ class SqliteFileDatabase(SqliteDatabase):
                 with store.transaction(), _guarding(db):
                     yield db
                 return
-            # Begin by hand, because an `on_start` function may call `executescript`, which commits.
+            # An `on_start` function may call `executescript`, which commits, and
+            # `store.transaction()` would not allow that. So we begin this transaction by hand.
             store.run("BEGIN IMMEDIATE")
             with db, _guarding(db, may_commit=True), self.enclosing(db):
                 yield db

@@ -150,8 +150,8 @@ def cancelling(db: sqlite3.Connection) -> Iterator[Callable[[], None]]:
     Don't use this in the main thread: sqlite3 would swallow an exception that a signal handler
     raises inside the progress handler.
     """
-    # We avoid `db.interrupt()`, because while a cursor is half read it would abort our own later
-    # statements too.
+    # We use a progress handler and not `db.interrupt()`. While a cursor has unread rows, an
+    # interrupt would also abort our own later statements.
     cancelled = threads.Event()
     db.set_progress_handler(cancelled.is_set, _STEPS)
     try:

@@ -209,7 +209,8 @@ class SqliteOrmDatabase(SqliteDatabase):
             guarding(raw, rows, owner=connection) as guard,
         ):
             yield guard
-            # If Django has noted an error, it would roll back instead of committing.
+            # Django sets `needs_rollback` after an error that the application has caught. It would
+            # then roll back silently, so we raise instead of committing.
             if getattr(connection, "needs_rollback", False):
                 raise broken()
 
