@@ -8,6 +8,7 @@ import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
+from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, text
@@ -32,6 +33,16 @@ def with_db(order: Order, db): ...
 def with_optional_db(order: Order, message, db=None): ...
 def with_session(order: Order, session): ...
 def with_nothing(): ...
+def with_keyword(order: Order, *, message): ...
+def with_two_values(user: int, email: str): ...
+def with_list(user: int, emails: list[str]): ...
+def with_typed_connection(order: Order, tx: sqlite3.Connection): ...
+def with_swapped(message: Message, order: Order): ...
+def with_typed_message(order: Order, delivery: Message): ...
+def with_optional_message(order: Order, delivery: Message | None): ...
+def with_any(order: Order, delivery: Any): ...
+def with_unknown_type(order: Order, delivery: pytest.OnlyForTypeCheckers): ...
+async def async_pause(failures): ...
 
 
 @pytest.mark.parametrize(
@@ -43,6 +54,14 @@ def with_nothing(): ...
         (with_optional_db, {"transaction": False}, "it gets no `db`"),
         (with_session, {"transaction": False}, "it gets no `db`"),
         (with_nothing, {"transaction": False}, r"must be \(payload\) or"),
+        (with_keyword, {"transaction": False}, "gets by position"),
+        (with_two_values, {"transaction": False}, "`email` is annotated as str"),
+        (with_list, {"transaction": False}, "`emails` is annotated as list"),
+        (with_typed_connection, {"transaction": False}, "`tx` is annotated as Connection"),
+        (with_swapped, {"transaction": False}, "`order` is annotated as Order"),
+        (with_db, {"backoff": 30}, "a function that returns seconds"),
+        (with_db, {"backoff": async_pause}, "can't be async"),
+        (with_db, {"backoff": lambda: 30}, "must take one argument"),
         (only_payload, {"transaction": False, "batch": 2}, "leave out `batch`"),
         (only_payload, {"transaction": "no"}, "transaction"),
     ],
@@ -54,7 +73,15 @@ def test_a_wrong_definition_is_refused(function, options, error, file):
 
 @pytest.mark.parametrize(
     ("function", "takes_message"),
-    [(only_payload, False), (with_message, True), (with_default, False)],
+    [
+        (only_payload, False),
+        (with_message, True),
+        (with_default, False),
+        (with_typed_message, True),
+        (with_optional_message, True),
+        (with_any, True),
+        (with_unknown_type, True),
+    ],
 )
 def test_the_message_goes_only_to_a_parameter_that_wants_it(function, takes_message, file):
     service = Service("billing", database=file)

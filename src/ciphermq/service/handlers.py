@@ -8,11 +8,12 @@ import typing
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from types import CoroutineType
+from types import CoroutineType, UnionType
 from typing import Any, Final
 
 from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds
+from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.opening.acceptance import Acceptance
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
@@ -98,6 +99,8 @@ def define(
     """Check the arguments of `Service.handler`. Raises `UsageError`."""
     has_transaction = arguments.flag("transaction", transaction)
     takes_message = _takes_message(function, has_transaction=has_transaction)
+    if takes_message and not has_transaction:
+        _check_message_parameter(function)
     arguments.callback("key", key)
     if key is not None and (is_async(key) or not accepts(key, 1)):
         raise arguments.wrong("key", "a plain function that takes the payload", key)
@@ -153,11 +156,15 @@ def _takes_message(function: Callable[..., Any], *, has_transaction: bool) -> bo
             "system and needs no `db`, give `transaction=False`, and take (payload) or "
             "(payload, message)"
         )
-    wants_db = "db" in names or _takes_connection(names)
-    if not has_transaction and (wants_db or not counts or not names):
+    if not has_transaction and ("db" in names or _takes_connection(names)):
         raise UsageError(
             "with `transaction=False` it gets no `db`, so its parameters must be (payload) or "
             "(payload, message). To write, use `service.transaction()` or your ORM, as in a view"
+        )
+    if not has_transaction and not (counts and names):
+        raise UsageError(
+            "its parameters must be (payload) or (payload, message), which it gets by position. "
+            "To pass several values, send one dataclass or dict"
         )
     if len(counts) == 1:
         return counts == [position + 1]
@@ -170,6 +177,31 @@ def _takes_message(function: Callable[..., Any], *, has_transaction: bool) -> bo
     is_needed = last.default is last.empty and last.kind is last.POSITIONAL_OR_KEYWORD
     is_untyped = last.annotation in (last.empty, Any, "Any")
     return is_needed and (is_untyped or "Message" in str(last.annotation))
+
+
+def _check_message_parameter(function: Callable[..., Any]) -> None:
+    """Raise `UsageError` if the second parameter is annotated with a class that no `Message` is.
+
+    A task of Celery or Huey often has several arguments. Moved here unchanged, it would get the
+    `Message` as its second argument, and might pass that on to another system.
+    """
+    parameters = signatures.parameters(function)
+    if len(parameters) < 2 or parameters[1].annotation is parameters[1].empty:
+        return
+    second = parameters[1]
+    try:
+        annotation = evaluate(second.annotation, signatures.global_names(function))
+        expected = typing.get_origin(annotation) or annotation
+        if expected in (Any, UnionType, typing.Annotated) or issubclass(Message, expected):
+            return
+    # The annotation is no class, or is imported under `TYPE_CHECKING` alone.
+    except (NameError, AttributeError, SyntaxError, TypeError):
+        return
+    raise UsageError(
+        f"its second parameter gets the `ciphermq.Message`, but `{second.name}` is annotated as "
+        f"{expected.__name__}. To pass several values, send one dataclass or dict. To write, use "
+        "`service.transaction()` or your ORM"
+    )
 
 
 def _parameter_names(function: Callable[..., Any]) -> list[str]:
@@ -187,13 +219,13 @@ def _takes_connection(names: list[str]) -> bool:
 def _backoff(function: Callable[[int], Seconds] | None, handler: str) -> HandlerBackoff | None:
     if function is None:
         return None
-    if (
-        not callable(typing.cast("object", function))
-        or is_async(function)
-        or not accepts(function, 1)
-    ):
-        expected = "a plain function of the number of failures, such as `lambda n: 60 * n`"
-        raise arguments.wrong("backoff", expected, function)
+    example = "such as `lambda failures: 60 * failures`"
+    if not callable(typing.cast("object", function)):
+        raise arguments.wrong("backoff", f"a function that returns seconds, {example}", function)
+    if is_async(function):
+        raise UsageError(f"`backoff` can't be async: give a plain function, {example}")
+    if not accepts(function, 1):
+        raise UsageError(f"`backoff` must take one argument, the number of failures, {example}")
     return HandlerBackoff(function, handler)
 
 
