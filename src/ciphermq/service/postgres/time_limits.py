@@ -1,8 +1,8 @@
-"""Remembers whether PostgreSQL limits the time of a service's transactions.
+"""Remembers whether PostgreSQL limits how long a service's transactions may last or be idle.
 
-Most databases set no such limit. Without a prepared statement, the SQL that raises the limits would
-cost them noticeable time to plan for each message. So once a transaction has found the limits off,
-later transactions only read them.
+Such a limit must be raised to fit the handler's timeout, but most databases set none. Without a
+prepared statement, planning the SQL that raises the limits would take noticeable time for each
+message. So once a transaction has found the limits off, later transactions only read them.
 """
 
 from __future__ import annotations
@@ -16,25 +16,33 @@ _READ: Final = (
     "concat(current_setting('idle_in_transaction_session_timeout'),"
     " current_setting('transaction_timeout', true))"
 )
-"""A result column that has only zeros if both limits are off."""
+"""A result column with the values of both of PostgreSQL's transaction timeouts. It contains only
+zeros if both are off.
+"""
 
 
 class TimeLimits:
-    """What a service knows of its database's limits. Threads share this object without a lock,
-    since a race costs only one further statement.
+    """Remembers whether the database has a timeout for transactions. Threads share this object
+    without a lock, since a race costs only one further statement.
     """
 
     def __init__(self) -> None:
         self._are_on: bool | None = None
-        """Whether any transaction has had a limit, or None before the first transaction."""
+        """Whether any transaction has found one of PostgreSQL's transaction timeouts switched on,
+        or None before the first transaction.
+        """
 
     def columns(self, timeout: float) -> str:
-        """Return the result columns to add to the statement that writes the Inbox's entry."""
+        """Return SQL columns to add to the statement that inserts a message's Inbox row. They read
+        PostgreSQL's transaction timeouts. Unless those are known to be off, the columns first raise
+        them to fit the handler's `timeout`.
+        """
         return _READ if self._are_on is False else f"{_raising(timeout)}, {_READ}"
 
     def check(self, columns: str, last_value: str, timeout: float) -> Operation[None]:
-        """Note the value of the last of `columns`. If somebody has switched a limit on since the
-        previous transaction, raise that limit with a statement of its own.
+        """Note whether the database has a transaction timeout. `last_value` is the result of the
+        last of `columns`. If somebody has switched a timeout on since the previous transaction,
+        `columns` has not raised it, so raise it with a separate statement.
         """
         if not last_value.strip("0"):
             self._are_on = bool(self._are_on)
