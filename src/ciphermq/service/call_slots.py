@@ -195,6 +195,9 @@ class CallSlots:
     def _lower(self) -> None:
         limit = self.limit
         if limit == math.inf and self._running:
-            _log.warning("the service gets no further connection, so it runs fewer calls at a time")
+            _log.warning(
+                "the database has no further connection for the service, so it runs fewer calls at "
+                "a time: lower the handlers' `concurrency`, or raise the connection limit"
+            )
         self._lowered_to = min(limit, max(self._running - 1, 1))
         self._grows_at = clock.source.monotonic() + SERVICE_FEWER_CALLS

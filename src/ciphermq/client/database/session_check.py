@@ -173,7 +173,8 @@ class SessionCheck:
         used = found or _first(present, existing)
         self._warn(
             "the session lacks the requested search_path, as when a pooler drops `options`, so "
-            "the tables in its own are used: put the session's search_path into the address",
+            "CipherMQ uses the tables in the session's actual search_path: put that path into the "
+            "address",
             requested=path,
             search_path=actual.search_path,
             schema=used,

@@ -118,7 +118,12 @@ class HandlerMessage(Message):
         try:
             yield
         except CipherMQError as error:
-            _log.warning("a reply is lost", **names_of(self), code=error.code, reason=str(error))
+            _log.warning(
+                "a handler's reply could not be sent, and is not retried",
+                **names_of(self),
+                code=error.code,
+                reason=str(error),
+            )
 
 
 def _encode_reply(payload: Any) -> tuple[bytes, str | None]:

@@ -341,7 +341,11 @@ class OwnPool:
             is_silent = session.is_unanswered(now) and session.pid not in lock_waiters
             has_former_primary = primary not in (None, session.server)
             if session.borrowed_at is not None and (is_silent or has_former_primary):
-                _log.warning("the service closes a silent connection", place=str(self.login))
+                _log.warning(
+                    "the service closes a silent connection to PostgreSQL: the server doesn't "
+                    "answer, or is no longer the primary",
+                    place=str(self.login),
+                )
                 session.interrupt()
                 self._interrupt_idle()
 

@@ -35,5 +35,9 @@ class HandlerPause:
                 seconds = min(seconds, self._settler.longest_pause())
             self.until = now + seconds
             self._settler.paused(self.until)
-            _log.warning("handlers can't work now", reason=str(error), pause=round(seconds, 1))
+            _log.warning(
+                "the handlers can't work now, so they pause and then retry the message",
+                reason=str(error),
+                pause=round(seconds, 1),
+            )
         self._timer.check_soon()

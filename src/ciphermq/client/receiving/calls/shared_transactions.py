@@ -175,7 +175,12 @@ class SharedTransactionPlanner:
         if message is not call.messages[0] and not message.settling.committed & message.bits:
             pause = max(SHARED_TRANSACTION_PAUSE, _PAUSE_IN_TIMEOUTS * (self._timeout or 0))
             self._paused_until = clock.source.monotonic() + pause
-            _log.warning("a timeout pauses a handler's `batch`", queue=message.queue, pause=pause)
+            _log.warning(
+                "a timeout pauses the handler's `batch`, so each message gets its own transaction "
+                "for a while: check whether the handler opens a second database connection",
+                queue=message.queue,
+                pause=pause,
+            )
 
     def _fitting_size(self, call: SharedCall) -> int:
         """Return how many messages fit into a transaction, if they are as fast as this call's."""
