@@ -28,7 +28,7 @@ class ServiceInbox(PostgresInbox):
     serialisable.
     """
 
-    _has_claimed = False
+    _has_written_entry = False
 
     @cached_property
     def _time_limits(self) -> TimeLimits:
@@ -66,7 +66,7 @@ class ServiceInbox(PostgresInbox):
     ) -> JoinedWrite | None:
         # The first ordinary write of an Inbox row also checks the version of the tables. So we send
         # a row together with BEGIN only after that has happened.
-        if not (self._has_claimed and len(work) == 1):
+        if not (self._has_written_entry and len(work) == 1):
             return None
         return tables.new_entry(*work[0], seq, handler_timeout)
 
@@ -80,7 +80,7 @@ class ServiceInbox(PostgresInbox):
         )
         if marks.last_value is not None:
             yield from self._time_limits.check(columns, marks.last_value, handler_timeout)
-        self._has_claimed = True
+        self._has_written_entry = True
         if marks.with_others is not None:
             self.trust_entries()
         # At this connection's isolation level, the insert could not search for other Inbox rows of
