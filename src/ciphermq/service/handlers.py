@@ -280,7 +280,8 @@ def _argument_counts(function: Callable[..., Any], wanted: tuple[int, ...]) -> l
         raise UsageError("it can't `yield`: its body would never run")
     try:
         return [count for count in wanted if signatures.takes(function, count)]
-    # Some built-in functions have no signature. Assume one argument, as a `key` takes.
+    # Some built-in functions have no signature. We assume that they take one argument, so that they
+    # can serve as a `key` or a `backoff`.
     except ValueError:
         return [count for count in wanted if count == 1]
 
