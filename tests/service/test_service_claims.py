@@ -142,6 +142,32 @@ def test_each_failure_counts_and_the_last_one_rejects(error, file, broker, shop)
     assert (calls, shop.state(message_id).status, claims(service)) == ([1] * 3, "rejected", [])
 
 
+def test_a_first_delivery_keeps_to_the_pause_after_its_copy_has_failed(
+    where, broker, resending_shop, monkeypatch
+):
+    """The first delivery waits in a busy replica, while another replica gets the sender's copy."""
+    calls, call = [], claimed_calls.ClaimedCaller.call
+    first_ended, copy_ended = threading.Event(), threading.Event()
+
+    def call_copy_first(self, source, handler_call):
+        is_copy = claimed_calls.may_have_history(handler_call.message)
+        assert is_copy or copy_ended.wait(200)
+        settlement = call(self, source, handler_call)
+        (copy_ended if is_copy else first_ended).set()
+        return settlement
+
+    def fail(order: Order):
+        calls.append(order.id)
+        raise ConnectionError("the webhook is down")
+
+    monkeypatch.setattr(claimed_calls.ClaimedCaller, "call", call_copy_first)
+    for _ in range(2):
+        replica(broker, where, fail, backoff=lambda _: 3600)
+    place(resending_shop, 1)
+    until(first_ended.is_set)
+    assert calls == [1]
+
+
 def test_requeue_uses_no_attempt_and_an_early_ack_is_undone_by_a_failure(where, broker, shop):
     calls = []
 

@@ -141,6 +141,8 @@ class ClaimedCaller(HandlerCaller):
         has_history = may_have_history(message)
         if has_history and (instead := self._record_start(source, call.message)) is not None:
             return instead
+        if not has_history and self._may_be_paused(message):
+            return settlements.release()  # the redelivery reads the history, and keeps to the pause
         with MeasuredCall(call, self._metrics) as measured:
             try:
                 # 4. Run the function, without a transaction.
@@ -163,6 +165,17 @@ class ClaimedCaller(HandlerCaller):
         if has_history:
             self._forget_history(message)
         return settlements.ACK
+
+    def _may_be_paused(self, message: Message) -> bool:
+        """Return whether a first delivery may fall into a pause that the `backoff` has chosen.
+
+        A first delivery can wait behind slow calls for so long that the sender resends the message.
+        That copy may have failed in another replica meanwhile.
+        """
+        if self._handler.backoff is None:
+            return False
+        with self._pausing_in_outages():
+            return self._database.update_history(self._history(message).exists())
 
     # --- the claim ------------------------------------------------------------------------------
 
