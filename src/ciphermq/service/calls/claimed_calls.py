@@ -69,7 +69,9 @@ class ClaimedMessage(HandlerMessage):
 
     @property
     def is_async(self) -> bool:
-        """Whether this message was made for a coroutine function, which awaits its replies."""
+        """Whether the handler that gets this message is a coroutine function, so that `reply` must
+        return an awaitable.
+        """
         return self._is_async
 
     @property
@@ -243,7 +245,9 @@ class ClaimedCaller(HandlerCaller):
         try:
             with span_of(message):
                 payload = self._decode(message)
-                # Ask the message, because another call may have changed `self._is_async` since.
+                # `self._is_async` changes when a handler turns out to return a coroutine, and
+                # another call may have changed it since this one began. So we use the value with
+                # which this call's message was created.
                 if message.is_async:
                     # The handler runs in the event loop, so the warning about a timeout must not
                     # log this thread's stack as the handler's.
@@ -255,7 +259,8 @@ class ClaimedCaller(HandlerCaller):
                         call.has_succeeded = True
         finally:
             call.restart_timeout(after=math.inf)
-            # Django keeps a persistent connection for each thread, which an idle worker would hold.
+            # Django may keep this thread's connection open. We close it, so that an idle worker
+            # thread holds no database connection.
             django_connections.close_all()
 
     async def _await_function(
@@ -292,7 +297,9 @@ class ClaimedCaller(HandlerCaller):
             self._end_uncounted(message)
             return settlements.release()
         if message.settling.timed_out & message.bits:
-            raise error  # the next delivery counts the timeout
+            # The call has timed out. That attempt is counted at the message's next delivery, and
+            # not here.
+            raise error
         if _is_requeue(error):
             self._end_uncounted(message)
             raise Requeue(str(error).partition("\n")[0]) from error
