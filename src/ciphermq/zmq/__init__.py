@@ -1,4 +1,4 @@
-"""TLS with certificates over ZeroMQ, for programs that have nothing to do with the queue.
+"""TLS with certificates for ZeroMQ sockets. It can be used without CipherMQ's message queue.
 
 ::
 

@@ -55,8 +55,8 @@ def server_context(
         authority: The certificate of the CA whose clients may connect.
         revocations: The CA's CRL. Without it no client is refused as revoked, and once it has
             expired all are refused. A newer CRL in the same file is loaded automatically.
-        passphrase: Decrypts the key, or the file `key.pass` beside it, which holds the key's
-            password.
+        passphrase: The passphrase of an encrypted `key`. If the key has a file `key.pass` beside
+            it, as an identity's key does, give the passphrase that protects that file.
         anonymous: Also admit clients without a certificate.
         tls_1_2: Allow TLS 1.2 besides TLS 1.3.
 
@@ -94,9 +94,10 @@ def client_context(
 ) -> ssl.SSLContext:
     """Make the TLS context of a `TlsDealer` or `TlsReq`, from an identity or from PEM files.
 
-    The context verifies the server's CA and name, and with a CRL that the server is not revoked. A
-    warning is logged for a certificate or CRL that has expired or soon will. An identity's
-    passphrase takes about half a second to check, so in an event loop call this in a thread.
+    The context verifies the server's CA and name. If it has a CRL, it also refuses a revoked
+    server. A warning is logged for a certificate or CRL that has expired or soon will. Checking an
+    identity's passphrase takes about half a second, so asyncio code should call this function in a
+    thread.
 
     Args:
         identity: An `Identity`, its directory or its name. It brings its own certificate, key, CA
@@ -179,7 +180,8 @@ def _password(key: Path, passphrase: str | None) -> str | None:
     try:
         encrypted = _ENCRYPTED in key.read_bytes()
     except OSError:
-        return passphrase  # loading the key reports the error
+        # the error is reported later, when the key is loaded
+        return passphrase
     if not encrypted:
         return None
     if (key.parent / files.HSM_WRAPPED).exists():

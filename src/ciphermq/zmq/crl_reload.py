@@ -72,12 +72,13 @@ class CrlReloadingContext(ssl.SSLContext):
             self.look()
 
     def look(self) -> None:
-        """Load new CRLs from the file; once a day, warn of those that expire soon."""
+        """Load any new CRLs from the file. Once a day, also warn of CRLs that expire soon."""
         now = time.monotonic()
         self._next_check = now + limits.TRUST_POLL
         found = self._read(self._path)
-        # On the first call, the file's CRLs count as in use whatever their dates, because the
-        # caller has already loaded them.
+        # On the first call, `_crls` is empty. Then treat all of the file's CRLs as being in use,
+        # whatever their dates, because the creator of the context has already loaded them into
+        # OpenSSL.
         used = self._crls or found
         if self._postdated_path is not None and os.path.exists(self._postdated_path):  # noqa: PTH110
             found = found + self._read(self._postdated_path)
@@ -91,7 +92,7 @@ class CrlReloadingContext(ssl.SSLContext):
             self._warn()
 
     def crls(self) -> tuple[RevocationList, ...]:
-        """Return the CRLs in use, which may come from either of the two watched files."""
+        """Return the CRLs in use. They come from the CRL file, or the file of future-dated CRLs."""
         return self._crls
 
     def _read(self, path: Path) -> list[RevocationList]:

@@ -1,4 +1,4 @@
-"""ZeroMQ as a transport between the queue's clients and its server."""
+"""ZeroMQ as a transport between the message queue's clients and its server."""
 
 from __future__ import annotations
 

@@ -186,7 +186,9 @@ class PartsReader:
 
     def _buffer_incomplete(self, start: memoryview, size: int) -> None:
         """Copy the start of an incomplete block into a buffer of `size` bytes."""
-        self._block = lazy_buffer(size).getbuffer()  # bytearray(size) would commit all the memory
+        # A lazy buffer takes memory only as it is filled. `bytearray(size)` would take all of it at
+        # once.
+        self._block = lazy_buffer(size).getbuffer()
         self._block[: len(start)] = start
         self._size = size
         self._buffered = len(start)

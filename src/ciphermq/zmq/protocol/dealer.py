@@ -40,8 +40,9 @@ from ciphermq.zmq.protocol.packet import Buffer, PacketKind, parse
 from ciphermq.zmq.protocol.session import TlsSession, check_context
 
 _FIRST_HANDSHAKE_TIMEOUT: Final = 1.0
-"""Timeout of the first handshake when there are several servers. A working server answers in half
-this time."""
+"""The timeout in seconds of the first handshake, if the client has several servers to choose from.
+A working server needs no more than half of this time to answer.
+"""
 
 
 ZMQ_KEEPALIVE: Final = 20.0
@@ -182,7 +183,8 @@ class DealerMachine:
     def bare(self) -> bool:
         """Whether the socket uses the bare protocol, which sends TLS bytes without our header.
 
-        In that protocol, a late answer can't be told from the next answer.
+        Without the header, a late answer to an earlier request can't be distinguished from the
+        answer to the current request.
         """
         return self._kind is PacketKind.BARE
 
@@ -194,7 +196,7 @@ class DealerMachine:
 
     @property
     def used(self) -> bool:
-        """Whether the application has queued, awaited or got a message."""
+        """Whether the application has used the socket, by sending or by trying to receive."""
         return self._used or bool(self.waiting.messages)
 
     @property
@@ -298,7 +300,7 @@ class DealerMachine:
         self._connects_eagerly = not self._is_req
 
     def open(self) -> None:
-        """Ask for a session although there is nothing to send, so that a message can be received.
+        """Ask for a session because the application wants to receive, even if it sends nothing.
 
         Raises `UsageError` if a REQ has sent no request, and so would wait for ever.
         """
@@ -308,7 +310,7 @@ class DealerMachine:
         self._note_use()
 
     def raise_error(self) -> None:
-        """Raise the error that ended a session since the last call, once."""
+        """If an error has ended a session, raise that error. Each error is raised only once."""
         if self.error is not None:
             error, self.error = self.error, None
             self._ended_gracefully, self.lost = False, 0
@@ -322,8 +324,10 @@ class DealerMachine:
     def raise_at_end(self) -> None:
         """After the socket is closed, raise any session error that the application has not seen.
 
-        A graceful end by the server is no error in two cases: if the server had acknowledged all
-        messages, or if a close or a drain was already waiting for the acknowledgements.
+        Nothing is raised if the server ended the session gracefully and had acknowledged all
+        messages. A server may also read the last messages and end the session without acknowledging
+        them. That raises nothing either, if the application was already waiting for the
+        acknowledgements in the socket's `close` or `drain`.
         """
         if not self._ended_gracefully:
             self.raise_error()
@@ -344,7 +348,7 @@ class DealerMachine:
                     endpoint.session.ask_soon()
 
     def close(self) -> Iterator[list[Buffer]]:
-        """Yield the messages that end the sessions.
+        """Yield the ZeroMQ messages that tell the server that this client ends its sessions.
 
         The bare protocol (TLS bytes without our header) has no such messages.
         """
@@ -388,7 +392,10 @@ class DealerMachine:
             if found:
                 self._used = True
             elif head.kind is PacketKind.PING and not self.inbox:
-                self.take()  # the server may be closing, and waiting for this acknowledgement
+                # The server may have sent this PING because it is closing and waits for our
+                # acknowledgement. So mark its messages as processed, which lets us acknowledge
+                # them.
+                self.take()
         except TransportError as error:
             self._ended(endpoint, error, now, server_knows=head.kind is PacketKind.RESET)
             return
@@ -463,17 +470,19 @@ class DealerMachine:
 
     @property
     def _may_begin(self) -> bool:
-        """Whether the current session may begin a new message.
+        """Whether the current session may begin to send the next queued message.
 
-        This is false once a replacement session is ready to take over. It is also false while the
-        current session is being replaced because the server may have dropped it as idle.
+        This is false once a replacement session is ready to take over. If the current session has
+        been idle for so long that the server may have dropped it, this is false as soon as the
+        replacement session is opened.
         """
         return self._next is None or not (self._holds or self._next.session.confirmed)
 
     def _answered_with_nothing(self, body: Sequence[Buffer]) -> bool:
         """Return whether a request in the bare (headerless) protocol has got an empty answer.
 
-        Real messages are never empty, so this means that the server has no such session.
+        The application's messages are never empty in that protocol, so an empty answer means that
+        the server doesn't know the client's session.
         """
         return self._awaits_answer and not self.waiting.messages and not any(map(len, body))
 
@@ -522,7 +531,10 @@ class DealerMachine:
         return []
 
     def _close_between_requests(self, endpoint: TlsEndpoint) -> list[list[Buffer]]:
-        """Forget a REQ's session that awaits no answer, and return the messages that end it."""
+        """Forget a REQ socket's session while no request is in flight.
+
+        Return the ZeroMQ messages that tell the server that the session ends.
+        """
         self._forget(endpoint)
         if self.bare or not endpoint.session.established:
             return []
@@ -591,21 +603,24 @@ class DealerMachine:
             self._reset(endpoint, str(error))
         self._forget(endpoint)
         if endpoint is self._next:
-            # The replacement session has failed. The application gets no error for that, so nothing
-            # else would slow down the next attempts.
+            # The session that was to replace the current one has failed. The application gets no
+            # error for that, so it won't pause. Back off here, or the next attempt would follow at
+            # once.
             self._next = None
             self._back_off(now, was_good=False)
         if mattered:
             was_good = endpoint.session.established and not isinstance(error, TlsFailed)
             # Reconnect without a delay only if the session had worked and the application has used
-            # the socket. Before the application's first call, nothing else would slow down a client
-            # that the server keeps refusing.
+            # the socket. An unused socket connects in the background, so without a delay it would
+            # reconnect in a tight loop if the server keeps refusing it.
             self._back_off(now, was_good and self._used)
             self._current, self._next = self._next, None
             self._failed = self._current is None
         if not self.used:
-            # The application has not used the socket yet, so nothing is lost. After a refusal,
-            # don't retry in the background: the first call will try again and raise the error.
+            # The application has not used the socket yet, so no message is lost. If the connection
+            # was merely lost, keep connecting in the background. After any other error, such as a
+            # refused certificate, stop: the application's first call will try again and raise the
+            # error.
             self._connects_eagerly = self._connects_eagerly and isinstance(error, ConnectionLost)
         elif report:
             self.error = error
@@ -618,7 +633,7 @@ class DealerMachine:
             self._ended_gracefully = endpoint.session.error is None and not unsent and not in_doubt
 
     def _note_use(self) -> None:
-        """Note the application's first call, and cancel any reconnect delay for that call."""
+        """Note that the application uses the socket. Its first use cancels any reconnect delay."""
         if not self._used:
             self._used, self._delay, self._not_before = True, 0.0, 0.0
 
@@ -639,8 +654,11 @@ class DealerMachine:
 
     @property
     def _handshake_timeout(self) -> float:
-        """The handshake timeout. With several servers it is short at first, and doubles each time
-        none of them has answered."""
+        """Return the current timeout of a handshake, in seconds.
+
+        With several servers, the timeout is short at first. It doubles after each round in which
+        the client has tried all servers without success.
+        """
         if self.servers == 1:
             return self._times.handshake
         rounds = min(self._attempts // self.servers, 16)
@@ -660,8 +678,9 @@ class DealerMachine:
             self._not_before = now  # try the next server at once
         since = self._attempts_since or endpoint.session.began
         if self._is_req and now - since > self._times.handshake:
-            # A DEALER just keeps trying. A REQ reports the timeout, because its application may
-            # want to send another request.
+            # The handshakes have been failing for longer than the handshake timeout. A DEALER just
+            # keeps trying. A REQ reports an error, because its application may want to send another
+            # request.
             self._attempts_since = None
             self.error = WaitTimeout(
                 f"{self._who} did not finish the handshake within {self._times.handshake:g} s"

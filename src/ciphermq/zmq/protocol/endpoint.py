@@ -31,7 +31,9 @@ class SendQueue:
         self.size = 0
         """Approximate size in bytes."""
         self._next_threshold = 0
-        """The queue size at which `put` next tells the caller to send."""
+        """The size in bytes that the queue must reach before `put` next advises its caller to send
+        the queued messages.
+        """
         self._large = False
 
     def put(self, parts: Sequence[Buffer]) -> int:
@@ -63,10 +65,10 @@ class SendQueue:
         return size
 
     def put_first(self, other: SendQueue, unfinished: list[Message]) -> None:
-        """Move messages from a replaced session to the front of this queue.
+        """Move the unsent messages of a replaced session to the front of this queue.
 
-        First come `unfinished`, which that session had only partly encrypted, and then all messages
-        of its queue `other`, which is emptied.
+        `unfinished` has the messages that the old session had only partly encrypted, which go
+        first. `other` is the old session's send queue, which is emptied.
         """
         for message in unfinished:
             size = sum(map(len, message))
@@ -125,10 +127,10 @@ def _own(part: Buffer) -> bytes:
 
 
 def _blocks(messages: list[Message]) -> Iterator[tuple[list[Message], Iterator[Buffer]]]:
-    """Split `messages` into groups that are encoded together: one large one, or several small.
+    """Split `messages` into groups, each of which is encoded as one block.
 
-    For each group, yield its messages, and an iterator over its encoding in pieces, one for each
-    TLS write.
+    A group is either one large message or several small ones. For each group, yield its messages
+    and an iterator over the block's bytes. The iterator gives one piece for each TLS write.
     """
     run: list[Message] = []
     for message in messages:
@@ -170,7 +172,7 @@ ZMQ_PACKET_MESSAGES: Final = 524_288
 empty message takes three bytes in TLS and over a hundred in memory."""
 
 ZMQ_BUSY: Final = 2 * MIB
-"""The number of unacknowledged bytes from which a client sends larger ZeroMQ messages.
+"""A client sends larger ZeroMQ messages once at least this many bytes are unacknowledged.
 
 With less in flight, the server would run out of work while it waits for such a large message to
 arrive.
@@ -231,9 +233,9 @@ class TlsEndpoint:
         return not session.established or bool(self._chunks) or session.due
 
     def take_replaced(self) -> Replaced | None:
-        """Return the old session that this session replaces, if the peer has named one, or None.
+        """Return the old session that the peer has asked this session to replace, or None.
 
-        The old session is returned only once.
+        This clears the peer's request, so the next call returns None.
         """
         replaced, self._reader.replaced = self._reader.replaced, None
         return replaced

@@ -158,7 +158,10 @@ class LargeReader:
                 return found, at
 
     def _next(self) -> None:
-        """Prepare a buffer for the next part, or for all short parts up to the next long one."""
+        """Prepare the buffer into which the message's next parts are read.
+
+        A long part gets its own buffer. Consecutive short parts share one.
+        """
         ahead = self._lengths[len(self._parts) :]
         short = list(itertools.takewhile(lambda length: length < _OWN_BUFFER_FROM, ahead))
         self._short_parts = len(short)

@@ -26,9 +26,9 @@ MAX_ZMQ_MESSAGE: Final = 64 * MIB
 """Maximum size of a message with all its parts. Both sides hold it in memory as a whole."""
 
 MAX_ZMQ_WAITING: Final = 8 * MIB
-"""Bytes that may queue in a socket while the flow-control window is full.
+"""The most bytes that may wait in a socket's send queue while the flow-control window is full.
 
-Above this `send` blocks, as ZeroMQ's does at its high-water mark.
+Above this limit, `send` blocks, as a plain ZeroMQ socket does at its high-water mark.
 """
 
 ZMQ_COALESCE: Final = 64 * KIB

@@ -8,9 +8,9 @@
                   u8   mark     0xC3: no TLS record begins with it
                   u8   kind     1 DATA, 2 REQUEST, 3 ACK, 4 PING, 5 RESET
                   16   token    identifies the session: chosen by its client at random
-                  u64  number   DATA and REQUEST: of this message in its direction, from 0;
-                                ACK and PING: how many of these the sender has sent
-                  u64  processed: how many messages of the other direction
+                  u64  number   DATA and REQUEST: this message's sequence number, from 0;
+                                ACK and PING: how many numbered messages the sender has sent
+                  u64  processed: how many of the peer's numbered messages the sender has processed
     body        the rest of that frame and any number of frames: joined, the TLS bytes of a DATA
                 or REQUEST, or the reason of a RESET
 
@@ -44,7 +44,9 @@ class PacketKind(IntEnum):
     """The kind of a ZeroMQ message, as its header states it."""
 
     BARE = 0
-    """Only TLS bytes, without our header. The client is a REQ, so each message needs one answer."""
+    """A message that has only TLS bytes, without our header. Its client is a REQ socket, so each
+    message needs exactly one answer.
+    """
     DATA = 1
     REQUEST = 2
     """Like DATA, but in a REQ socket's session. The server must answer each of the client's

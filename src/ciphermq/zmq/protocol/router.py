@@ -54,9 +54,9 @@ _CLIENT_HELLO = 1
 
 
 MAX_ZMQ_LARGE: Final = 256 * limits.MIB
-"""The most bytes that one client's partly received large messages may have, across its sessions. A
-buffer for the declared size is allocated at the start, so a client that never finishes its messages
-could otherwise take any amount of memory.
+"""The most bytes that one client's partly received large messages may have, across its sessions.
+When such a message begins to arrive, the router allocates a buffer for its whole declared size.
+Without this limit, a client that never finishes its messages could take any amount of memory.
 """
 
 MAX_ZMQ_SESSIONS: Final = 10_000
@@ -143,8 +143,8 @@ class _Entry:
         self.speaker = speaker
         self.peer: Peer | None = None
         self.announced = 0
-        """The declared size of the large message that is arriving, as counted towards the client's
-        limit.
+        """The declared size in bytes of the large message that is arriving in this session. This
+        size counts towards the client's limit, `SessionLimits.large`.
         """
 
 
@@ -152,8 +152,8 @@ OnEnd = Callable[[Peer | None, CipherMQError | None], None]
 
 
 ZMQ_REQ_IDLE_FACTOR: Final = 12
-"""While a REQ client waits for the server's answer, it can send nothing. Its session's idle timeout
-is then multiplied by this factor.
+"""The factor by which a session's idle timeout is multiplied while its REQ client waits for the
+server's answer. Such a client can send nothing, not even a keep-alive.
 """
 
 
@@ -337,7 +337,10 @@ class RouterMachine:
         if session.due:
             self._with_output[entry] = None
         if packet.head.kind is PacketKind.PING and not self.inbox:
-            self.take()  # the client may be closing, and waiting for this acknowledgement
+            # The client may have sent this PING because it is closing and waits for our
+            # acknowledgement. So mark the received messages as processed, which lets us acknowledge
+            # them.
+            self.take()
         if session.pump.ended and session.kind is not PacketKind.BARE:
             self._leave(entry, None)
         elif session.strict and not found and session.owes:
@@ -377,8 +380,9 @@ class RouterMachine:
             stuck, speaker.stuck = speaker.stuck, []
             for at, message in enumerate(stuck, 1):
                 yield entry.peer, message
-                # If the socket's queue was full, the caller has returned the message with
-                # `put_back`. The following messages must then stay behind it.
+                # If ZeroMQ's send queue was full, the caller has passed the message to `put_back`,
+                # which adds it to `speaker.stuck`. Queue the remaining messages behind it, to keep
+                # their order.
                 if speaker.stuck:
                     speaker.stuck += stuck[at:]
                     break
@@ -434,7 +438,10 @@ class RouterMachine:
     # --- sessions -----------------------------------------------------------------------------
 
     def _entry(self, packet: Packet, now: float) -> _Entry | None:
-        """Return a packet's session, and begin a new one if the packet may open one."""
+        """Return the session that a packet belongs to, or None if there is no such session.
+
+        If the packet is the first one of a handshake, try to begin a new session for it.
+        """
         envelope, head, body = packet
         key = (envelope, head.token)
         entry = self._entries.get(key)
@@ -444,7 +451,8 @@ class RouterMachine:
                 return None
             if entry is not None and not (_is_client_hello(body[0]) and entry.peer is not None):
                 return entry
-            if entry is not None:  # the client begins a new session under the same identity
+            # The client has sent a new ClientHello over the same route, so end its old session.
+            if entry is not None:
                 self._leave(entry, None)
             if not _is_client_hello(body[0]):
                 self._now.append(reset_message(envelope, head, ""))
@@ -508,8 +516,8 @@ class RouterMachine:
         self._handshakes.pop(entry.key, None)
         entry.peer = Peer(client, certificate, entry.key[0])
         entry.peer.entry = entry
-        # If this session is to replace an older one, the client waits for a message that shows that
-        # we have accepted it. So send an ACK.
+        # A client may have opened this session to replace an older one. It switches over only when
+        # a message from us shows that we have accepted the new session. So send an ACK.
         if not session.strict:
             session.greet()
 
@@ -549,8 +557,8 @@ class RouterMachine:
     def _may_replace(self, client: str, envelope: Envelope) -> bool:
         """Return whether `client` already has a session with this routing envelope.
 
-        If so, its new session may be about to replace that session, and so may exceed the client's
-        limit on sessions by one.
+        If so, the client may have opened its new session to replace the existing one. The caller
+        then lets the client exceed its limit on sessions by one.
         """
         return any(
             key[0] == envelope and entry.peer is not None and entry.peer.client == client
@@ -578,9 +586,9 @@ class RouterMachine:
         peer = entry.peer = old.peer
         entry.speaker.waiting.put_first(old.speaker.waiting, old.speaker.unfinished())
         peer.entry = entry
-        # Swap the two sessions' `Peer` objects. The application goes on using the `Peer` that it
-        # knows, now with the new session. It never saw the other `Peer`, which ends with the old
-        # session.
+        # Each of the two sessions had its own `Peer` object. The application knows only the old
+        # session's `Peer`, which now belongs to the new session. Give the other `Peer` to the old
+        # session, which is about to end.
         old.peer, new.entry = new, None
         # The last messages of the old session go before those of the new one.
         entry.speaker.stuck[:0] = old.speaker.closing_messages()

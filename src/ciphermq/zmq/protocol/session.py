@@ -2,17 +2,17 @@
 
 ZeroMQ keeps the order of messages on a path, but silently drops some: when a socket's queue is
 full, a proxy on the way fails, or a connection breaks. TLS tolerates no gap. So messages are
-numbered: a duplicate is dropped, and a missing one ends the session with an error. Messages without
-data say how many were sent, so that a missing last message is noticed too.
+numbered: a duplicate is dropped, and a missing one ends the session with an error. Control messages
+(ACK and PING) say how many data messages were sent, so that a missing last message is noticed too.
 
-A window keeps the queues on the way from filling up: each side may have only so many messages and
-bytes in flight until the other acknowledges them. The acknowledgement is in the header of every
-message. A side also sends a separate acknowledgement once it has processed half of the window's
-bytes, or a quarter of its messages. The sender can keep going with the rest of the window
-meanwhile.
+A flow-control window keeps the queues between the two sides from filling up: each side may have
+only so many messages and bytes in flight until the other acknowledges them. The acknowledgement is
+in the header of every message. A side also sends a separate acknowledgement once it has processed
+half of the window's bytes, or a quarter of its messages. The sender can keep going with the rest of
+the window meanwhile.
 
-A REQ socket must get exactly one answer for each of its messages. The server's session collects its
-data until an answer is due, and sends an empty answer if it has none.
+A REQ socket must get exactly one answer for each of its messages. So the server holds back its data
+for such a client until it owes an answer, and sends an empty answer if it has no data.
 """
 
 from __future__ import annotations
@@ -98,9 +98,10 @@ class TlsSession:
         """When the last message arrived from the peer."""
         self.began = now
         self.confirmed = False
-        """Whether a message has arrived since this side finished its handshake. In TLS 1.3, a
-        client finishes before the server has checked its certificate, so only that message shows
-        that the client was accepted.
+        """Whether a message has arrived from the peer since this side finished its handshake. In
+        TLS 1.3, a client finishes its handshake before the server has checked the client's
+        certificate. So the client knows that it was accepted only when the server's next message
+        arrives.
         """
         self.error: TransportError | None = None
         """Why the session has ended."""
@@ -153,7 +154,7 @@ class TlsSession:
     def owes(self) -> int:
         """How many of the peer's messages this server has yet to answer, if the peer is a REQ.
 
-        A real REQ socket waits for at most one answer.
+        With a well-behaved peer this is at most 1, because a REQ socket waits for each answer.
         """
         return self._answers_owed
 
@@ -199,7 +200,10 @@ class TlsSession:
         return True
 
     def check_number(self, number: int) -> None:
-        """Raise `ConnectionLost` if the peer has sent `number` messages and fewer have arrived."""
+        """Raise `ConnectionLost` if some of the peer's messages are missing.
+
+        `number` is how many messages the peer says that it has sent.
+        """
         if number > self._in:
             raise self.fail(
                 ConnectionLost(
@@ -329,7 +333,7 @@ class TlsSession:
         return [*self.before, head, reason.encode()[: 4 * _MAX_REASON]]
 
     def tell_soon(self) -> None:
-        """Schedule an acknowledgement of whatever has been processed, however little."""
+        """Schedule an ACK if any processed message is unacknowledged, even a single one."""
         self._ack_due |= self._processed > self._reported
 
     def alert(self) -> list[Buffer] | None:
@@ -342,7 +346,11 @@ class TlsSession:
         return self._ack_message() if self._processed > self._reported else None
 
     def answer(self) -> list[Buffer]:
-        """Return a reply without application data, because a REQ needs one for every message."""
+        """Return a reply for a REQ client when the application has no answer for it.
+
+        A REQ socket needs a reply to every message. This reply is empty, unless there are TLS bytes
+        to send, such as those of the handshake.
+        """
         if self._chunks:
             return self._data()
         self._answers_owed -= 1
@@ -385,7 +393,10 @@ class TlsSession:
 
 
 def reset_message(envelope: Envelope, head: PacketHeader, reason: str) -> list[Buffer]:
-    """Return the message that tells the sender of `head` that there is no such session."""
+    """Return a message that tells a peer that its session is unknown or has ended.
+
+    `head` is the header of the peer's message, and identifies the session.
+    """
     if head is BARE:
         return [*envelope, DELIMITER, b""]
     answer = PacketHeader(PacketKind.RESET, head.token, head.number, 0).encode()

@@ -47,8 +47,8 @@ from ciphermq.zmq.sockets.socket_io import (
 )
 
 _MAX_POSTPONED: Final = 20
-"""The check for silent peers is postponed while messages are unread or the event loop lags. This is
-the most times in a row, so that the check can't be postponed forever.
+"""How many times in a row the check for silent peers may be postponed. The check is postponed while
+messages are unread or the event loop lags, and this limit ensures that it still runs eventually.
 """
 
 
@@ -105,8 +105,9 @@ class _LoopSocket:
         close_at_exit(self, self.socket)
 
     def __del__(self) -> None:
-        # The event loop holds a reference to an open socket. So an open socket that is being
-        # collected has outlived its loop.
+        # The event loop holds a reference to every open socket. So if this socket is
+        # garbage-collected while it is still open, its loop is gone and can no longer send its
+        # messages.
         if not getattr(self, "_closed", True):
             with contextlib.suppress(Exception):  # modules may be gone at interpreter exit
                 close_abandoned(self)
@@ -201,8 +202,9 @@ class _LoopSocket:
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Call `drain`, unless the block has raised an exception, and then `close`.
 
-        An error may have ended a dealer's session or ZeroMQ's context without any call raising it.
-        That error is raised here, unless the block has raised its own exception.
+        A dealer's session may have failed, or ZeroMQ's context may have been terminated, since the
+        application's last call. The resulting error is raised here, unless the `async with` block
+        has raised its own exception.
         """
         try:
             if error is None:
@@ -267,11 +269,11 @@ class _LoopSocket:
     # --- the socket -----------------------------------------------------------------------------
 
     def _may_read(self) -> bool:
-        """Return whether to read more messages: not while too many wait for the application.
+        """Return whether to read more messages, which is false while the inbox is full.
 
-        This also stops the reading of acknowledgements, which share one stream with the messages.
-        To reach them, a socket whose application never receives would have to store any number of
-        messages.
+        A full inbox also stops the reading of acknowledgements, because they arrive in the same
+        stream as the messages. To get at the acknowledgements, the socket would have to store all
+        messages before them, without any limit if the application never receives.
         """
         return len(self._end.machine.inbox) < zmq_limits.ZMQ_INBOX
 
@@ -561,8 +563,9 @@ class TlsDealer(DealerSessions, _LoopSocket):
 
     def _raise_unreported(self) -> None:
         super()._raise_unreported()
-        # Don't raise the same error twice. After the application's last call raised it, the queued
-        # messages may have been retried in a new session, which then failed for the same reason.
+        # Don't raise the same error twice. The application's last call may have raised an error,
+        # after which the queued messages were retried in a new session that failed for the same
+        # reason.
         if str(self._machine.error) != self._last_raised:
             self._machine.raise_at_end()
 

@@ -36,8 +36,8 @@ _STEP: Final = 0.002
 _SLOWEST: Final = 0.1
 
 CLOSE_GRACE: Final = 1.0
-"""The extra seconds, beyond a close's own timeout, that the exit handler waits for another thread
-to finish that close.
+"""If another thread is closing a socket when the program exits, the exit handler waits for that
+thread. It waits for the timeout of that `close` call, plus this many seconds.
 """
 
 _LAST: Final = -1000
@@ -95,14 +95,17 @@ class _Closing:
                 return False
             try:
                 heard, pending = self.sock._send_at_exit()
-            except zmq.ZMQError:  # its context is terminated
+            # the socket's ZeroMQ context has been terminated
+            except zmq.ZMQError:
                 return False
             self._back_off(afresh=heard)
             return pending and time.monotonic() < self.deadline
 
     def close(self, *, only_zeromq: bool = False, watch: bool = True) -> None:
-        """Close the socket. If `watch` is true, the caller must then call `writes` until that
-        returns False.
+        """Close the socket.
+
+        If `watch` is true, also track when ZeroMQ has sent what the socket still has queued. The
+        caller must then call the method `writes` repeatedly, until it returns False.
 
         With `only_zeromq`, only the underlying ZeroMQ socket is closed. The application keeps the
         TLS socket, whose calls then raise `ZMQError`.
@@ -129,10 +132,11 @@ class _Closing:
         The monitor stops when ZeroMQ has sent what is in the socket's queue. `Context.term` would
         wait for that too, but it would also wait for the application's other sockets.
 
-        The monitor subscribes to no event. We close our end of the monitor at the deadline, and
-        ZeroMQ would then block forever as it sends an event. The blocked thread is the one that
-        releases all closed sockets of the context, so their ports would stay bound. Instead,
-        `writes` notices that ZeroMQ closes its own end of the monitor together with the socket.
+        The monitor subscribes to no event, because events could block ZeroMQ. We close our end of
+        the monitor at the deadline, and a ZeroMQ thread that sent an event after that would block
+        forever. That same thread releases all closed sockets of the context, so their ports would
+        stay bound. No event is needed: ZeroMQ closes its own end of the monitor together with the
+        socket, and the method `writes` notices that.
         """
         seconds = 0.0 if sock.socket.closed else sock._end.time_to_write()
         if not seconds:
@@ -196,7 +200,8 @@ class _Closer:
         self._woken.put(None)
         if self._running.acquire(blocking=False):
             try:
-                # The thread can be a daemon, because `_close_all` finishes its work at exit.
+                # The thread can be a daemon: when the program exits, `_close_all` closes the
+                # sockets that the thread has not finished with.
                 threading.Thread(target=self._run, name="ciphermq zmq closer", daemon=True).start()
             except RuntimeError:
                 self._running.release()
@@ -236,9 +241,10 @@ os.register_at_fork(after_in_child=_closer.forget)
 def close_at_exit(sock: OpenSocket, *parts: object) -> None:
     """Register `sock`, so that its last messages are sent even if the application never closes it.
 
-    They are sent when its context is destroyed or the program ends. `parts` are objects that the
-    socket needs for that. They would close themselves when garbage-collected, so they are kept
-    alive until `sock` is collected.
+    The messages are sent when the socket's ZeroMQ context is destroyed or the program ends. `parts`
+    are objects that the socket needs for sending them, such as its ZeroMQ socket. Those objects
+    would close themselves when garbage-collected, so this module keeps them alive until `sock` is
+    collected.
     """
     _sockets[sock] = parts
     sock.socket.on_close = partial(_on_destroy, weakref.ref(sock))
@@ -254,7 +260,7 @@ def close_at_exit(sock: OpenSocket, *parts: object) -> None:
 
 
 def before_close(sock: OpenSocket) -> None:
-    """Prepare for a regular `close` of the socket, which makes the closing at exit unnecessary.
+    """Note that the application is closing the socket, so this module needn't close it later.
 
     A child process of `multiprocessing` could exit before ZeroMQ has sent what is in the closed
     socket's queue. So make the child's exit wait for that.
@@ -277,8 +283,9 @@ def close_abandoned(sock: OpenSocket) -> None:
         sock.socket.on_close = partial(_finish, [closing])
         _closer.add(closing)
     else:
-        # The program is ending. This may be a daemon thread, such as the socket's own, which the
-        # exit doesn't wait for. So register the closing, and `_close_all` will wait for it.
+        # The program is ending, and Python doesn't wait for daemon threads. The current thread may
+        # be one, such as the socket's background thread. So register `closing`, which makes the
+        # exit handler `_close_all` wait for it.
         _closer.closings.add(closing)
         _finish([closing])
         _closer.closings.discard(closing)
@@ -314,8 +321,9 @@ def _is_child() -> bool:
 
 def _on_child_exit() -> None:
     if threading.main_thread().is_alive():
-        # Some versions of Python run a child's finalisers before they wait for its threads. Those
-        # threads may still use sockets, so close the sockets after them.
+        # Some versions of Python run a child process's finalisers before they wait for the child's
+        # threads. Those threads may still use sockets, so close the sockets only after the threads
+        # have ended.
         threading.Thread(target=_close_after_threads, name="ciphermq zmq", daemon=False).start()
     else:
         _close_all()
@@ -332,11 +340,14 @@ def _close_after_threads() -> None:
 
 
 class _AfterExitHandlers:
-    """Closes the sockets after all `atexit` handlers have run, because any of them may still send,
-    as logging's handler does.
+    """Closes the sockets after all `atexit` handlers have run.
 
-    An instance is registered as a handler's argument. CPython releases those arguments once all
-    handlers have run, and before it finalises anything else.
+    Any of those handlers may still send messages. For example, `logging` flushes its log handlers
+    at exit.
+
+    An instance is registered as the argument of a dummy `atexit` handler. CPython releases such
+    arguments once all handlers have run, and before it finalises anything else, so `__del__` runs
+    at the right moment.
     """
 
     def __del__(self) -> None:
@@ -348,13 +359,16 @@ atexit.register(id, _AfterExitHandlers())
 
 def _close_all() -> None:
     sockets = [sock for ref in _sockets.keyrefs() if (sock := ref()) is not None]
-    # Wait for closes in other threads first, because their peer may be one of the open sockets.
+    # First wait for the sockets that other threads are closing. Such a socket may need
+    # acknowledgements from a peer in this process, so that peer must stay open meanwhile.
     for sock in sockets:
         sock._wait_for_close()
     closings = {_closing_of(sock) for sock in sockets if sock._is_open()}
-    # Read `_closer.closings` last, so that it includes every socket that was collected meanwhile.
+    # `_closer.closings` has the garbage-collected sockets that are being closed. Read it last, so
+    # that it includes any socket that was collected while this function ran.
     _finish(list(closings | _closer.closings))
-    for sock in sockets:  # other threads may have begun to close some meanwhile
+    # Other threads may have begun to close more of the sockets meanwhile, so wait again.
+    for sock in sockets:
         sock._wait_for_close()
     # In a child process of `multiprocessing`, the sockets that other threads have just closed may
     # still have messages in ZeroMQ's queue. Wait until those are sent.

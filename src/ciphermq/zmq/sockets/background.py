@@ -164,8 +164,8 @@ class BackgroundSocket(ABC):
         self._ticked = now
         # Read first, so that a peer whose messages are merely unread doesn't time out.
         came = self._end.catch_up()
-        # Check the timeouts only while we are reading. Otherwise the peer may only seem to be
-        # silent.
+        # Don't check the timeouts while reading is paused because the inbox is full. The peer would
+        # seem silent, although its messages are merely unread.
         if self._may_read():
             self._end.tick()
         self._push()
@@ -235,8 +235,9 @@ class BackgroundSocket(ABC):
             else:
                 self._push()
                 if self._end.pending():
-                    # An acknowledgement may have arrived and opened the send window. Reading it
-                    # also reads the peer's other messages, but flow control limits how many.
+                    # Flow control may be holding messages back, and an acknowledgement that allows
+                    # more may have arrived. So read the socket. This also reads the peer's data
+                    # messages, but flow control limits how many of those there can be.
                     self._end.take_in()
                     self._push()
             self._retries_slowly = self._end.pending()

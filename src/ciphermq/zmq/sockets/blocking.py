@@ -44,7 +44,8 @@ _log = get_logger("net.zmq")
 
 _RETRY: Final = 0.01
 """Seconds between attempts to send while ZeroMQ's queue is full and a thread is waiting to receive.
-The thread may be waiting for the answer to the unsent message.
+The interval is short, because that thread may be waiting for the answer to a message that has not
+been sent yet.
 """
 
 _T = TypeVar("_T")
@@ -150,21 +151,24 @@ class BlockingSocket(BackgroundSocket):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Close the socket, and raise any session error that a client has not seen yet.
+        """Close the socket. On a client socket, raise any session error that no call has raised.
 
-        Such an error means that the last messages may be lost. It is not raised if the block has
-        raised its own exception. To avoid the error, use `close` instead of a `with` block. A
-        timeout of the close causes only a warning. But a session fails if its server is silent for
-        three keep-alive intervals. A server that took all messages and then ended the session
-        gracefully causes no error.
+        Such an error means that the last messages may be lost. It is not raised if the `with` block
+        has raised its own exception. To avoid the error, call `close` instead of using a `with`
+        block.
+
+        If the wait for acknowledgements times out, only a warning is logged. However, a server that
+        is silent for three keep-alive intervals makes the session fail, which is an error. A server
+        that has received all messages and then ends the session gracefully causes no error.
         """
         self.close()
         if error is None:
             self._raise_at_end()
 
     def _send_at_exit(self) -> tuple[bool, bool]:
-        # If this thread is waiting inside a call, a signal handler has called this method. The
-        # interrupted call holds the lock, so nothing can be sent.
+        # If this thread is already waiting inside another call of this socket, then a signal
+        # handler has interrupted that call and led here. The interrupted call holds the socket's
+        # lock, so nothing can be sent.
         if threading.get_ident() in self._waiting:
             return False, False
         return super()._send_at_exit()
@@ -192,8 +196,8 @@ class BlockingSocket(BackgroundSocket):
     def _begin_close(self, timeout: float) -> None:
         if self._close_deadline is None:
             self._close_deadline = time.monotonic() + timeout
-        # A thread that holds the lock while it waits for messages sees this flag, and releases the
-        # lock.
+        # Another thread may hold the socket's lock while it waits for messages. It releases the
+        # lock when it sees that `_closed` is set.
         self._closed.set()
 
     def _finish_close(self) -> None:
@@ -217,7 +221,9 @@ class BlockingSocket(BackgroundSocket):
             self._left_at_close = self._end.unacknowledged()
             return
         thread = threading.get_ident()
-        self._waiting.add(thread)  # a signal handler's `close` must not wait for the lock
+        # Record that this thread is waiting. If a signal handler interrupts it and calls `close`,
+        # that call must not wait for the socket's lock, which this thread holds.
+        self._waiting.add(thread)
         try:
             with contextlib.suppress(zmq.ZMQError):
                 self._wait_for_acks(self._close_deadline or 0.0)
@@ -311,11 +317,12 @@ class BlockingSocket(BackgroundSocket):
     def _step(self, deadline: float | None) -> bool:
         """Check the timeouts, and then wait briefly for messages.
 
-        The caller has already sent what it can. Return False at the deadline. All messages that
-        arrived in time have then been read, and the caller checks its condition once more.
+        The caller holds the socket's lock, and has already sent what it can. Return False if the
+        deadline has passed. All messages that arrived in time have then been read, so the caller
+        should check once more whether the event that it awaits has happened.
 
-        Another thread that wants to send gets the lock at once. A thread that wants to receive gets
-        it after this wait.
+        If another thread wants to send, this method interrupts its wait and lends that thread the
+        lock. A thread that wants to receive gets the lock only after the wait.
         """
         if self._thread is None:  # the background thread keeps sessions alive between calls
             self._start_thread()
@@ -506,7 +513,8 @@ class TlsDealer(DealerSessions, BlockingSocket):
 
     def _has_capacity(self) -> bool:
         self._raise_error()
-        self._push()  # an acknowledgement may have opened the window
+        # An acknowledgement may have arrived, so flow control may now allow more to be sent.
+        self._push()
         return not self._machine.full
 
     def _wait_for_message(self, timeout: float | None) -> Parts:
@@ -545,7 +553,8 @@ class TlsDealer(DealerSessions, BlockingSocket):
 
     def _forget_all(self) -> None:
         self._inbox.clear()
-        self._full = True  # the next `send` then finds the socket closed
+        # Make the next `send` take its slow path, where it notices that the socket is closed.
+        self._full = True
 
 
 class TlsReq(TlsDealer):
@@ -566,8 +575,8 @@ class TlsReq(TlsDealer):
     _KIND = PacketKind.REQUEST
 
     def _is_idle(self) -> bool:
-        # A REQ needs no session between requests. If no new session can begin, the next request
-        # reports that.
+        # A REQ socket needs no session between requests, so the background thread needn't keep one
+        # alive. If a new session can't be opened later, the next request raises the error.
         return not self._end.pending()
 
 
@@ -687,7 +696,8 @@ class TlsRouter(RouterSessions, BlockingSocket):
                 raise
             if size >= zmq_limits.ZMQ_COALESCE:
                 self._push_or_hand_over()
-            # More requests are waiting, so let their answers share a TLS write.
+            # This message is probably an answer, and more requests are waiting in the inbox. Delay
+            # it briefly, so that it can share a TLS write with the answers to those requests.
             elif self._answers and self._inbox:
                 if not self._send_due.is_set():
                     self._send_soon()
@@ -759,7 +769,8 @@ class TlsRouter(RouterSessions, BlockingSocket):
         late = f"{peer!r} did not read what was sent in time"
 
         def has_capacity() -> bool:
-            self._push()  # an acknowledgement may have opened the window
+            # An acknowledgement may have arrived, so flow control may now allow more to be sent.
+            self._push()
             return not peer.full
 
         self._wait(has_capacity, timeout, lambda: late)
@@ -768,9 +779,10 @@ class TlsRouter(RouterSessions, BlockingSocket):
         with self._socket_lock:
             self._check_open()
             # `_inbox` is empty, so the messages in the state machine's inbox are the next to be
-            # received. Acknowledge them now. If we waited until no message is left, a client's
-            # flow-control window could stay closed for as long as other clients keep sending. As a
-            # result, up to two windows of a client's messages may be stored here.
+            # received. Acknowledge them now, before the application has them. If we waited until
+            # both inboxes are empty, one client could go without acknowledgements for as long as
+            # other clients keep sending. The cost is that the router may store twice a client's
+            # flow-control window.
             if not self._inbox:
                 self._machine.take()
             self._wait(self._has_message, timeout, lambda: "nothing came from any client in time")

@@ -44,7 +44,11 @@ Send = Callable[[list[Buffer]], None]
 
 
 class ZmqTlsConnection(TlsConnection):
-    """A `TlsConnection` over ZeroMQ. The socket's owner calls `receive` and `tick`."""
+    """A `TlsConnection` over ZeroMQ.
+
+    The owner of the ZeroMQ socket passes each of the connection's incoming messages to `receive`,
+    and calls `tick` periodically.
+    """
 
     def __init__(
         self,
@@ -143,7 +147,8 @@ class ZmqTlsConnection(TlsConnection):
             self._reason = error
         self._discarding = True
         if not self._finishing:
-            # Send only a RESET, because the peer just needs to know that the connection is gone.
+            # An abort needs no orderly TLS shutdown. Just send a RESET, which tells the peer that
+            # the connection is gone.
             head = PacketHeader(PacketKind.RESET, self.session.token)
             self._try_to_send(reset_message(self._envelope, head, "its connection was ended"))
             self._finish()

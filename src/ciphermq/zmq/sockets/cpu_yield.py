@@ -1,10 +1,12 @@
-"""Yields the CPU to ZeroMQ's thread after large packets.
+"""Yields the CPU to ZeroMQ's I/O thread after a large packet has been passed to ZeroMQ.
 
-A thread that encrypts a stream of large messages wakes ZeroMQ's thread with each packet, and
-continues. If all CPUs are busy, ZeroMQ's thread may not run for milliseconds, until the window is
-full, and meanwhile the receiver is idle. So the sender yields the CPU after a large packet. A yield
-may also hand the CPU to another program that keeps it for longer. So after a slow yield, the next
-yields are skipped.
+A thread that encrypts a stream of large messages wakes the I/O thread with each packet, and goes on
+encrypting. If all CPUs are busy, the I/O thread may not run until flow control stops the sending
+thread, which can take milliseconds. The receiver is idle meanwhile. So the sending thread yields
+the CPU after a large packet.
+
+A yield may instead hand the CPU to another program, which keeps it for much longer. So after a slow
+yield, the next yields are skipped.
 """
 
 from __future__ import annotations
@@ -33,8 +35,9 @@ ZeroMQ's own thread needs only a third of this time to send a megabyte.
 """
 
 ZMQ_YIELDS_SKIPPED: Final = 256
-"""After a yield of the CPU that took too long, further yields are skipped, twice as many each time.
-This is the most that are skipped in a row. At this maximum, yields cost one per cent of the time.
+"""The most yields of the CPU that are skipped in a row. After a yield that took too long, the next
+yields are skipped, and their number doubles with each further slow yield. At this maximum, yields
+cost one per cent of the time.
 """
 
 

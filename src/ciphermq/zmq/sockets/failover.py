@@ -29,8 +29,8 @@ class ServerAddresses:
     def add(self, address: str) -> None:
         """Add a server's address. The socket stays connected only to the first one.
 
-        Later addresses are kept for a failover. Each is connected briefly, so that an invalid
-        address raises `zmq.ZMQError` now.
+        Later addresses are kept for a failover. The socket connects to each of them and disconnects
+        at once, so that an invalid address raises `zmq.ZMQError` now.
         """
         if address in self._addresses:
             return
@@ -53,7 +53,9 @@ class ServerAddresses:
         except zmq.ZMQError as error:
             if error.errno != errno.ENOENT:
                 raise
-            return False  # the application has disconnected it, and manages the connection itself
+            # The application has disconnected the socket from this address, so assume that it
+            # manages the connection itself.
+            return False
         addresses.rotate(-1)
         self._connect(addresses[0])
         return True

@@ -1,4 +1,8 @@
-"""Accepts the queue's clients over ZeroMQ: one TLS session for each route and session id."""
+"""Accepts the message queue's clients over ZeroMQ.
+
+Each client connection is one TLS session, which is identified by its ZeroMQ routing envelope and
+its session token.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +53,11 @@ class ZmqListener:
         *,
         options: LinkOptions | None = None,
     ) -> None:
-        """`context` returns the TLS context for each new session; `acceptor` may be shared with
-        other listeners."""
+        """Create the listener.
+
+        `context` is a function that returns the TLS context for each new session. `acceptor` limits
+        and counts the server's connections, and may be shared with other listeners.
+        """
         self.where = where
         self._context = context
         self._acceptor = acceptor
@@ -135,8 +142,9 @@ class ZmqListener:
                 reason = "the server is stopping" if stops else "it is unknown here, or has ended"
                 self._send(reset_message(envelope, head, reason))
             else:
-                # Drop all other kinds. The message queue's clients never use a REQ socket, and an
-                # ACK or RESET needs no answer.
+                # This message belongs to no known session, and needs no answer: it is an ACK or a
+                # RESET, or it comes from a REQ socket, which the message queue's clients never use.
+                # So drop it.
                 self._acceptor.counters.add("zmq_dropped")
         if connection is not None:
             connection.receive(head, body)
@@ -181,8 +189,8 @@ class ZmqListener:
 
     def _failed(self, key: _Key, error: CipherMQError) -> None:
         connection = self._connections.get(key)
-        # If the connection is missing, it was dropped to make room for a newer handshake, and that
-        # has been counted already.
+        # If the connection is missing, it was dropped to make room for a newer handshake. Its
+        # failure was counted then, so don't count it again.
         if connection is not None:
             self._acceptor.failed(connection.peer, error)
 

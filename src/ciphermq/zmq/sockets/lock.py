@@ -23,7 +23,11 @@ _PIPE_READ_SIZE: Final = 4096
 
 
 class SocketLock:
-    """The lock of one socket. Acquire `lock` directly if it is free, and otherwise call `enter`."""
+    """The lock that lets only one thread at a time use a socket.
+
+    To take it, first try to acquire the attribute `lock` without blocking. If that fails, call
+    `enter`, which asks the current holder to release it.
+    """
 
     def __init__(self, sock: zmq.Socket[bytes]) -> None:
         self._sock = sock
@@ -41,8 +45,8 @@ class SocketLock:
         self._requesting = threading.Lock()
         """Held by a thread that has asked for `lock`, until that thread has got `lock`."""
         self._line = threading.Lock()
-        """Several threads may wait for messages, but only one holds `lock`. This is held by the
-        thread that is to get `lock` next.
+        """A second lock, on which threads queue for their turn to wait for messages. The thread
+        that holds `_line` is the next in that queue to get `lock`.
         """
 
     def __del__(self) -> None:
@@ -77,7 +81,7 @@ class SocketLock:
 
     @property
     def line(self) -> bool:
-        """Whether another thread is queued to wait for messages."""
+        """Whether another thread is waiting for the lock in order to receive messages."""
         return self._line.locked()
 
     def wait(self, milliseconds: int) -> None:
@@ -92,8 +96,8 @@ class SocketLock:
     def yield_lock(self, timeout: float | None) -> None:
         """Release the lock so that other threads can use the socket, and then take it back.
 
-        This waits for those threads to release the lock. If they keep it for `timeout` seconds, it
-        asks for the lock.
+        This method waits until those threads release the lock by themselves. If they keep it for
+        `timeout` seconds, the method asks them to release it.
         """
         max_wait = -1.0 if timeout is None else max(0.0, timeout)
         self.lock.release()

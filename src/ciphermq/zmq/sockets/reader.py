@@ -38,8 +38,8 @@ class ZmqReader:
 
     def send(self, frames: list[Buffer]) -> None:
         """Send a message, whole or not at all; raises `zmq.ZMQError` as ZeroMQ does."""
-        # Schedule a read first. Even a failed send clears the descriptor's edge-triggered signal,
-        # so a waiting message could be missed.
+        # Schedule a read before sending, because the send may raise. Even a failed send clears the
+        # descriptor's edge-triggered signal, so an incoming message could otherwise go unnoticed.
         self._look_soon()
         write(self.sock, frames)
 

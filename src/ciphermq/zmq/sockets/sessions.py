@@ -97,7 +97,10 @@ class DealerSessions:
 
 
 class RouterSessions:
-    """The state machine's set-up and session count, for the blocking and the async `TlsRouter`."""
+    """A mixin of the blocking and the async `TlsRouter`.
+
+    It creates the router's state machine, and exposes the number of sessions.
+    """
 
     def _set_up(
         self,

@@ -45,8 +45,8 @@ _recv = zmq.backend.Socket.recv
 _get = zmq.backend.Socket.get
 
 _CATCH_UP: Final = 64
-"""Waiting messages are read before the timeouts are checked. This is the most groups of `ZMQ_TAKE`
-messages to read then, so that a flood of messages can't prevent the check.
+"""A socket reads its waiting messages before it checks its timeouts. It reads at most this many
+groups of `ZMQ_TAKE` messages, so that a flood of messages can't prevent the check.
 """
 
 _UNUSED_LINGER: Final = 100
@@ -73,11 +73,15 @@ class RawSocket(zmq.Socket[bytes]):
     connect it, while the background thread works."""
 
     guard: threading.RLock
-    """Keeps the application's calls on this socket apart from the background thread's."""
+    """The lock that keeps the application and the background thread from using this socket at the
+    same time.
+    """
     on_endpoint: Callable[[], Callable[[], None] | None] | None = None
     """A weak reference to the callback that runs after each `bind` and `connect`."""
     on_close: Callable[[], None] | None = None
-    """A callback that runs before this socket is closed by anything other than its TLS socket."""
+    """A callback that runs before this ZeroMQ socket is closed from outside, as by
+    `Context.destroy`. It doesn't run when the TLS socket that owns this socket closes it.
+    """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         self.guard = threading.RLock()
@@ -103,9 +107,10 @@ class RawSocket(zmq.Socket[bytes]):
     @contextmanager
     def _new_endpoint(self, address: str) -> Iterator[None]:
         with self.guard:
-            # For an IPv6 address, set ZeroMQ's IPV6 option only while the endpoint is made. The
-            # endpoint keeps its own copy of the option. If the option stayed set, later host names
-            # would resolve to IPv6 addresses, where their server may not listen.
+            # An IPv6 address needs ZeroMQ's IPV6 option. Set the option only during this bind or
+            # connect, which is enough because the endpoint keeps its own copy. If the option stayed
+            # set, host names in later calls would resolve to IPv6 addresses, on which the server
+            # may not listen.
             only_now = ":" in _host_of(address) and not self.get(zmq.IPV6)
             if only_now:
                 self.set(zmq.IPV6, 1)
@@ -285,9 +290,11 @@ class _SocketIO:
     def request_acks(self) -> float:
         """Make the next `push` ask the peer for acknowledgements, if such a request is due.
 
-        Return the seconds until the next request is due. Unasked, a peer acknowledges only every
-        `ZMQ_TICK`, which would make each close slow. The request is repeated, because a peer
-        acknowledges only what its application has received.
+        Return the seconds until the next request is due.
+
+        Without a request, a peer acknowledges only every `ZMQ_TICK` seconds, which would make each
+        close slow. One request may not be enough, because a peer acknowledges only the messages
+        that its application has received so far.
         """
         if self.pending():
             return zmq_limits.ZMQ_TICK
@@ -299,7 +306,7 @@ class _SocketIO:
         return self._next_ack_request - now
 
     def _reason_to_log(self, reason: str) -> str:
-        """Return the reason to log for unacknowledged messages.
+        """Return the explanation for the warning that messages are unacknowledged.
 
         That is `reason`, unless the socket's ZeroMQ context has been terminated.
         """
@@ -422,8 +429,8 @@ class DealerIO(_SocketIO):
 
     def tick(self) -> None:
         for frames in self.machine.tick(time.monotonic()):
-            # Don't overtake messages that wait for room in ZeroMQ's queue. A later `tick` repeats
-            # what is skipped here.
+            # If earlier messages are waiting for room in ZeroMQ's queue, this one must not overtake
+            # them, so drop it. A later `tick` produces such a message again.
             if not self._stuck:
                 self._sent(frames)
 
@@ -511,7 +518,8 @@ class RouterIO(_SocketIO):
         for frames in self.machine.close():
             try:
                 write(self.sock, frames)
-            except zmq.ZMQError:  # the peer will notice by itself
+            # the client isn't told, and will notice the end by itself
+            except zmq.ZMQError:
                 continue
 
 
