@@ -10,8 +10,8 @@ import random
 import sqlite3
 import traceback
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -142,6 +142,22 @@ def services_of(world: World) -> Services:
     return next(each for each in world.features if isinstance(each, Services))
 
 
+@asynccontextmanager
+async def running(application: Application, service: ciphermq.Service) -> AsyncIterator[None]:
+    """Run a service. The block begins once the database is open, and its end waits for the
+    service's end.
+    """
+    identity = application.world.deployment.identity(application.identity)
+    url = "cmq://{}:{}".format(*ADDRESS)
+    options = {"request_timeout": 5, "close_timeout": 2, "options": application.settings.link}
+    # Not `Service.run`, which would take the real process's signals.
+    with service._running(None, identity, url, **options) as runner:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(runner.run(None))
+            await asyncio.wait((runner.opened,))
+            yield
+
+
 class ServiceProgram(Application):
     """Runs a new `Service` in each life."""
 
@@ -185,14 +201,8 @@ class ServiceProgram(Application):
         )
         service.on_start(self._create_tables)
         self.define(service)
-        identity, url = self.world.deployment.identity(self.name), "cmq://{}:{}".format(*ADDRESS)
-        options = {"request_timeout": 5, "close_timeout": 2, "options": self.settings.link}
-        # Not `Service.run`, which would take the real process's signals.
-        with service._running(None, identity, url, **options) as runner:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(runner.run(None))
-                await asyncio.wait((runner.opened,))
-                await self.beside(service)
+        async with running(self, service):
+            await self.beside(service)
 
     def _create_tables(self, db: sqlite3.Connection) -> None:
         db.execute("CREATE TABLE IF NOT EXISTS effects (number)")

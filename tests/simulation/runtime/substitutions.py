@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
@@ -25,6 +26,8 @@ from cryptography import x509
 from ciphermq._common import chance, clock, disk, system, threads
 from ciphermq.client import sqlite
 from ciphermq.client.receiving.calls import watchdog
+from ciphermq.client.sync import handler_threads
+from ciphermq.client.sync import receiver as blocking_receiver
 from ciphermq.crypto.keystore import signatures
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 from ciphermq.transport import keepalive_thread, sockets
@@ -35,6 +38,7 @@ from simulation.runtime.threads import (
     Signal,
     SimulatedEvent,
     SimulatedFuture,
+    SimulatedLock,
     SimulatedPool,
     SimulatedQueue,
     SimulatedThread,
@@ -79,6 +83,8 @@ def _seams(scheduler: Scheduler, network: Network, stack: ExitStack) -> list[_Re
         (threads, "Threads", partial(SimulatedPool, scheduler)),
         (threads, "standard_pool", partial(SimulatedPool, scheduler)),
         (threads, "shared", SimulatedPool(scheduler)),
+        (handler_threads, "threading", _threading(scheduler)),
+        (blocking_receiver, "threading", _threading(scheduler)),
         (keepalive_thread, "keep_alive", lambda _connection: None),  # no loop is ever blocked
         (watchdog, "watching", nullcontext),
         (BorrowedLoop, "inside", property(lambda _: not in_simulated_thread())),
@@ -99,6 +105,16 @@ def _clocks(scheduler: Scheduler) -> SimpleNamespace:
         clock_gettime_ns=lambda _clock: current(scheduler).boottime_ns(),
         sleep=partial(sleep, scheduler),
     )
+
+
+def _threading(scheduler: Scheduler) -> SimpleNamespace:
+    """Stands for the module `threading` in the blocking receiver, which a service uses."""
+    simulated = {
+        "Thread": partial(SimulatedThread, scheduler),
+        "Event": partial(SimulatedEvent, scheduler),
+        "Lock": partial(SimulatedLock, scheduler),
+    }
+    return SimpleNamespace(**vars(threading) | simulated)
 
 
 def _even_lengths() -> list[_Replacement]:

@@ -180,6 +180,31 @@ class SimulatedEvent:
         return self._changed.wait_for(lambda: self._set, timeout)
 
 
+class SimulatedLock:
+    """Stands for a `threading.Lock` whose holder may block."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._released = Signal(scheduler)
+        self._is_held = False
+
+    def acquire(self, blocking: bool = True) -> bool:
+        if self._is_held and not blocking:
+            return False
+        self._released.wait_for(lambda: not self._is_held)
+        self._is_held = True
+        return True
+
+    def release(self) -> None:
+        self._is_held = False
+        self._released.notify()
+
+    def __enter__(self) -> None:
+        self.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
 class SimulatedQueue:
     """Stands for `queue.SimpleQueue`."""
 

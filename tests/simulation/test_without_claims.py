@@ -1,0 +1,51 @@
+"""Each checker of `claimed-calls` fails when the product lacks the part that keeps its promise."""
+
+from __future__ import annotations
+
+import pytest
+
+from simulation.command import unbroken
+
+pytestmark = [pytest.mark.extended, pytest.mark.slow]
+
+CALLS = "service/calls/claimed_calls.py"
+STORE = "service/sqlite/claims.py"
+
+NO_CLAIM = [STORE, "0 if perform_on(store, taking) else None", "0"]
+NO_INBOX_CHECK = [STORE, "if done:", "if False:"]
+NO_KEY = ["service/calls/worker.py", "key = None if handler.key is None", "key = None if True"]
+FAILURE_IS_RECORDED = [CALLS, "return self._record_failure(source, message, error)", "pass"]
+NO_RENEWAL = ["service/claims/holder.py", "self.store.renew(claims)", "pass"]
+RECORD_IS_NOT_RETRIED = [CALLS, "if not is_unavailable(error):", "if True:"]
+NO_FILE_LOCK = [STORE, "may_take_over=not self._has_renewal()", "may_take_over=True"]
+
+
+def unbroken_with(edits: dict[str, list[str]], seeds: str = "0-59") -> set[str]:
+    """Make all edits, and return the promises among their keys that no seed breaks."""
+    fault = f"edits.PastFault('', '', '', {list(edits.values())})"
+    first = f"from simulation.history import edits; {fault}.put_back()"
+    return unbroken(set(edits), "--seeds", seeds, "--with", "claimed-calls", first=first)
+
+
+def test_the_checkers_notice_a_call_that_should_not_begin_or_should_not_count() -> None:
+    assert not unbroken_with(
+        {
+            "no_two_calls_for_a_message_overlap_unless_one_has_lost_its_claim": NO_CLAIM,
+            "no_call_follows_the_record": NO_INBOX_CHECK,
+            "calls_keep_the_order_of_their_key_unless_a_claim_is_lost": NO_KEY,
+            "a_claimed_message_is_done_or_rejected_in_the_end": FAILURE_IS_RECORDED,
+        }
+    )
+
+
+def test_the_checkers_notice_a_worker_that_neither_renews_nor_retries_its_record() -> None:
+    runs_again = "a_function_runs_again_only_after_a_failure_a_death_or_a_lost_claim"
+    assert not unbroken_with(
+        {"a_live_worker_keeps_its_claim": NO_RENEWAL, runs_again: RECORD_IS_NOT_RETRIED}
+    )
+
+
+@pytest.mark.soak
+def test_a_wait_for_the_write_lock_costs_a_claim_without_the_file_lock() -> None:
+    # A copy must wait for the write lock too, and get it before the renewal does.
+    assert not unbroken_with({"a_live_worker_keeps_its_claim": NO_FILE_LOCK}, seeds="0-299")
